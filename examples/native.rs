@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::{
+use quorate_client::{
     Client, Compare, Config, Delete, Error, Grant, History, Must, Node, Op, Put, Range, Session, Step,
     Target, Txn, flag,
 };

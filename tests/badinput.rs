@@ -1,13 +1,11 @@
 //! Directories that must not be opened: the built binary says which file is wrong, where, and what to do, and changes nothing.
 
-#![cfg(feature = "drive")]
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate::base::sum;
+use quorate_base::sum;
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";

@@ -2,8 +2,6 @@
 //!
 //! `QUORATE_ROUNDS=30` makes the killing longer, `QUORATE_SEED=N` repeats a run.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -11,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate::base::Rng;
-use quorate::client::{Client, Config, Pipe, Query, Range};
+use quorate_base::Rng;
+use quorate_client::{Client, Config, Pipe, Query, Range};
 use support::cluster::{Cluster, QUORATE};
 use support::crowd::{Crowd, audit};
 use support::small_disk::{Ballast, SmallDisk};

@@ -1,8 +1,6 @@
 //! Hundreds of clients that watch data but never read their events, at both doors: what they cost their node and all other
 //! clients.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -12,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::client::{Client, Config, Op, Pipe, Put};
-use quorate::doors::native::wire::{self, Ask, Hello};
-use quorate::realms::kv::ops::History;
+use quorate_client::{Client, Config, Op, Pipe, Put};
+use quorate_doors::native::wire::{self, Ask, Hello};
+use quorate_realms::kv::ops::History;
 use support::cluster::{Cluster, Node};
 use support::setting;
 

@@ -1,7 +1,5 @@
 //! `quorate dev` as a user starts it: real processes, real ports.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 

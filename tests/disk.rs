@@ -2,8 +2,6 @@
 //! error that names the reason. Nodes on a slow disk. The tests need root and loop devices, or control groups, and are skipped
 //! without.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -12,8 +10,8 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::client::{Client, Config, Error, Op, Pipe, Put};
-use quorate::realms::Status;
+use quorate_client::{Client, Config, Error, Op, Pipe, Put};
+use quorate_realms::Status;
 use support::cluster::{Cluster, Node, await_agreement};
 use support::crowd::{Crowd, audit};
 use support::slow_disk::SlowDisk;

@@ -1,7 +1,5 @@
 //! ZooKeeper's own files on real processes: an ensemble's `zoo.cfg` and `myid`, and nothing else.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -11,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate::realms::tree::jute::Write as _;
+use quorate_realms::tree::jute::Write as _;
 use support::cluster::QUORATE;
 use support::keeper::{Keeper, data_of};
 use support::ports::free_port;

@@ -1,8 +1,6 @@
 //! `quorate etcd` in place of etcd: real processes, with the command lines that other tools write, unchanged except for the
 //! ports.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -14,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::tls::{self, Socket};
+use quorate_tls::{self as tls, Socket};
 use serde_json::{Value, json};
 use support::cluster::QUORATE;
 use support::filter::forbid_io_uring;

@@ -1,7 +1,5 @@
 //! Nodes that are far from each other: a round trip of 10 ms, a gigabyte of state, and a high load.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -12,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::client::{Config, Op, Pipe, Put};
+use quorate_client::{Config, Op, Pipe, Put};
 use support::cluster::{Node, QUORATE, ask};
 use support::links::long_way;
 use support::ports::free_port;

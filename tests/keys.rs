@@ -1,7 +1,5 @@
 //! The commands for keys, as scripts use them: their output and their exit statuses.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 

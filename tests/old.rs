@@ -3,8 +3,6 @@
 //! To add one for a new release: `QUORATE_KEEP=0.3.0 cargo test --release --test old -- --ignored`, then add the release and its
 //! commit to `tests/old/releases`.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -12,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate::client::{Client, Config, Grant, Op, Put, Range, Session};
+use quorate_client::{Client, Config, Grant, Op, Put, Range, Session};
 use support::cluster::{QUORATE, get};
 use support::keeper::Keeper;
 use support::ports::free_port;

@@ -1,7 +1,5 @@
 //! The commands of an operator, as they are typed, against real nodes: their output, and their error messages.
 
-#![cfg(feature = "drive")]
-
 #[path = "operator/backups.rs"]
 mod backups;
 #[path = "operator/looks.rs"]
@@ -16,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use quorate::client::{Client, Config};
+use quorate_client::{Client, Config};
 use support::cluster::{Cluster, QUORATE, get};
 use support::ports::free_port;
 use support::within;

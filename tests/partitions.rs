@@ -5,16 +5,14 @@
 //!
 //! `QUORATE_ROUNDS=30` makes it longer, `QUORATE_SEED=N` repeats a run.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use quorate::base::Rng;
-use quorate::client::{Client, Config};
+use quorate_base::Rng;
+use quorate_client::{Client, Config};
 use support::crowd::{Crowd, audit};
 use support::lan::Lan;
 use support::{setting, within};

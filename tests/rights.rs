@@ -1,8 +1,6 @@
 //! The admin door of a real node: which identity may make which calls, what refused callers are told, and what the log records.
 //! Also: slow clients must not block others.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -12,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate::base::Right;
-use quorate::doors::zk::pages::COMMANDS;
-use quorate::drive::admin::CALLS;
-use quorate::tls::{self, Socket};
+use quorate_base::Right;
+use quorate_doors::zk::pages::COMMANDS;
+use quorate_drive::admin::CALLS;
+use quorate_tls::{self as tls, Socket};
 use support::cluster::{QUORATE, get};
 use support::pki::{Authority, Papers};
 use support::ports::free_port;

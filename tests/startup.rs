@@ -1,7 +1,5 @@
 //! What a user is told if the machine lacks something: each error says what is missing, where, and what to do.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 

@@ -1,7 +1,5 @@
 //! Doors, peers and tools with TLS and real certificates: which clients are accepted, which are refused, and what they are told.
 
-#![cfg(feature = "drive")]
-
 #[path = "tls/renewed.rs"]
 mod renewed;
 #[allow(dead_code, reason = "each binary of tests uses its part")]
@@ -13,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use quorate::base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
-use quorate::client::{Client, Config, Op, Pipe, Put, Tls};
-use quorate::replica::{Hello, Standing};
-use quorate::tls::{self, Socket};
+use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
+use quorate_client::{Client, Config, Op, Pipe, Put, Tls};
+use quorate_replica::{Hello, Standing};
+use quorate_tls::{self as tls, Socket};
 use support::cluster::QUORATE;
 use support::pki::{Authority, Papers};
 use support::ports::free_port;
@@ -283,6 +281,7 @@ fn doors_let_in_whom_the_authority_vouches_for() {
 #[test]
 fn the_other_drives_do_the_same() {
     doors_in_tls("poll");
+    #[cfg(feature = "glommio")]
     doors_in_tls("glommio");
 }
 

@@ -1,7 +1,5 @@
 //! Which nodes members trust at their peer ports: removed nodes still have the cluster's secret.
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
@@ -9,9 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate::base::{Membership, NodeId};
-use quorate::drive::{Whom, ask};
-use quorate::pipeline::peer::{DirKey, Question, Roll, Secrets};
+use quorate_base::{Membership, NodeId};
+use quorate_drive::{Whom, ask};
+use quorate_pipeline::peer::{DirKey, Question, Roll, Secrets};
 use serde_json::Value;
 use support::cluster::{self, Cluster};
 use support::keeper::Keeper;

@@ -4,15 +4,13 @@
 //! `scripts/upgrade` builds them and names them in `QUORATE_OLD` (the oldest supported release), `QUORATE_NEW` (this one) and
 //! `QUORATE_NEXT` (this one with the feature `next`).
 
-#![cfg(feature = "drive")]
-
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate::realms::machine::{FEATURE, FEATURE_OF_TESTS};
+use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
 use support::cluster::Cluster;
 use support::crowd::{Crowd, audit};
 use support::within;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use io_uring::{IoUring, opcode, squeue, types};
-use quorate::base::{Block, BlockMut};
+use quorate_base::{Block, BlockMut};
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -1,16 +1,16 @@
 //! *apply*: what one put costs in the state machine alone, without log or sockets, and how long its turns are: with new
 //! keys, replaced ones, compactions, and while snapshots are written.
 
-use quorate::base::{Index, Nanos, Origin, Rng};
-use quorate::drive;
-use quorate::pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
-use quorate::pipeline::snapshots::VISITS;
-use quorate::realms::kv::ops::{Op, Put, Write};
-use quorate::realms::machine::{Applied, Machine};
-use quorate::realms::{Effects, Stamp, kv};
-use quorate::state::snapshot::{Slice, View};
-use quorate::state::table::KEYS_AHEAD;
-use quorate::state::{Command, Envelope, RealmId};
+use quorate_base::{Index, Nanos, Origin, Rng};
+use quorate_drive as drive;
+use quorate_pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
+use quorate_pipeline::snapshots::VISITS;
+use quorate_realms::kv::ops::{Op, Put, Write};
+use quorate_realms::machine::{Applied, Machine};
+use quorate_realms::{Effects, Stamp, kv};
+use quorate_state::snapshot::{Slice, View};
+use quorate_state::table::KEYS_AHEAD;
+use quorate_state::{Command, Envelope, RealmId};
 
 #[derive(clap::Args)]
 pub struct Args {

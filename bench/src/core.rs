@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::base::{
+use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
+use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
-use quorate::config::Runtime;
-use quorate::drive::{self, Dir, Doorbell, Files, Setup};
-use quorate::journal::{Expect, Params, format, open};
-use quorate::pipeline::edge::Lanes;
-use quorate::pipeline::node::{Core, Tuning};
-use quorate::pipeline::parcel::{EdgeIn, EdgeOut, Intake};
-use quorate::pipeline::station::{Ports, Station};
-use quorate::ports::{DiskEvent, Listener, NetEvent, Turn};
-use quorate::realms::register;
-use quorate::state::{Envelope, RealmId};
+use quorate_drive::config::Runtime;
+use quorate_drive::{self as drive, Dir, Doorbell, Files, Setup};
+use quorate_journal::{Expect, Params, format, open};
+use quorate_pipeline::edge::Lanes;
+use quorate_pipeline::node::{Core, Tuning};
+use quorate_pipeline::parcel::{EdgeIn, EdgeOut, Intake};
+use quorate_pipeline::station::{Ports, Station};
+use quorate_realms::register;
+use quorate_state::{Envelope, RealmId};
 
 #[derive(clap::Args)]
 pub struct Args {

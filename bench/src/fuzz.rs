@@ -11,12 +11,12 @@ mod zk;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::base::{
+use quorate_base::{
     Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng, sum,
 };
-use quorate::journal::parcel::{Base, Marks};
-use quorate::journal::snapshot::Trailer;
-use quorate::journal::{BATCH_HEAD, Batch, BatchHead, Builder, Frame, Kind, Super, superblock};
+use quorate_journal::parcel::{Base, Marks};
+use quorate_journal::snapshot::Trailer;
+use quorate_journal::{BATCH_HEAD, Batch, BatchHead, Builder, Frame, Kind, Super, superblock};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -198,8 +198,8 @@ fn frame(rng: &mut Rng) -> bool {
         generation: number(rng),
         ..Frame::new(kind, Index(number(rng)))
     };
-    let place = quorate::journal::Place { file: 1, slot: 2, page: 3 };
-    let heads = (0..=rng.below(30)).map(|_| quorate::journal::HeadCopy::new(some_batch(rng).head(), place));
+    let place = quorate_journal::Place { file: 1, slot: 2, page: 3 };
+    let heads = (0..=rng.below(30)).map(|_| quorate_journal::HeadCopy::new(some_batch(rng).head(), place));
     let mut bytes = frame.encode(&heads.collect()).to_vec();
     spoil(rng, &mut bytes);
     if rng.chance(0.5) {

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use quorate::base::{
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE,
     sum,
 };
-use quorate::journal::parcel::{StoreIn, StoreOut};
-use quorate::journal::{self, Batch, Builder, Expect, Params};
-use quorate::pipeline::lane::lane;
-use quorate::pipeline::store::Store;
-use quorate::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_journal::parcel::{StoreIn, StoreOut};
+use quorate_journal::{self as journal, Batch, Builder, Expect, Params};
+use quorate_pipeline::lane::lane;
+use quorate_pipeline::store::Store;
 
 const CLUSTER: ClusterId = ClusterId(0xbe);
 
@@ -134,7 +134,7 @@ impl Disk for Memory {
         self.files.insert(file, vec![0; len as usize]);
         self.news.push(DiskEvent::Created { token, result: Ok(()) });
     }
-    fn end(&mut self, _: u64, _: quorate::ports::File, _: u64) {
+    fn end(&mut self, _: u64, _: quorate_base::ports::File, _: u64) {
         unreachable!("only snapshots end")
     }
 

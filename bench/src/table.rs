@@ -4,12 +4,12 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use clap::Args as ClapArgs;
-use quorate::base::{Index, Nanos, Rng};
-use quorate::realms::kv::Kv;
-use quorate::realms::kv::ops::{self, Op, Put, Query, Range};
-use quorate::realms::{Effects, Flow, Realm, Stamp};
-use quorate::state::snapshot::{Loaded, Loader, Slice, View};
-use quorate::state::{Command, Envelope, Table, Trail};
+use quorate_base::{Index, Nanos, Rng};
+use quorate_realms::kv::Kv;
+use quorate_realms::kv::ops::{self, Op, Put, Query, Range};
+use quorate_realms::{Effects, Flow, Realm, Stamp};
+use quorate_state::snapshot::{Loaded, Loader, Slice, View};
+use quorate_state::{Command, Envelope, Table, Trail};
 
 #[derive(ClapArgs)]
 pub struct Args {

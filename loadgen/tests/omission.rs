@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use serde_json::Value;
-
 use support::{LOADGEN, Null};
 
 fn run(server: &str, flags: &str) -> Value {

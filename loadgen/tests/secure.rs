@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use quorate::tls::{Papers, Paths};
+use quorate_tls::{Papers, Paths};
 use rustls::{ServerConfig, ServerConnection};
-
 use support::{LOADGEN, Null};
 
 /// Makes certificates for 127.0.0.1 with openssl. `false`: it is not installed.

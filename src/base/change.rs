@@ -1,7 +1,7 @@
 //! Changes of members and leadership that clients may request. Whichever node was asked, the leader carries them out and
 //! reports the result.
 
-use crate::base::NodeId;
+use crate::NodeId;
 
 /// A member, for clients that need to know its address and whether it votes.
 #[derive(Clone, Debug, PartialEq, Eq)]

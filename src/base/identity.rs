@@ -1,6 +1,6 @@
 //! The identity of a peer or client, as its certificate states it.
 
-use crate::base::NodeId;
+use crate::NodeId;
 
 /// The names in a verified certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! The members of the cluster: each is a node *and* a certain incarnation of it. Changes go through the log, one voter at a
 //! time.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Fingerprint, Incarnation, Index, MemberId, NodeId};
+use crate::planted::{self, Bug};
+use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
 
 /// What a member may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

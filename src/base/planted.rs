@@ -267,15 +267,40 @@ bugs! {
     JumpUntold = "jump-untold",
     /// Native door: what a client has seen on another server is not looked at.
     ForgetSeen = "forget-seen",
+    /// etcd door: an abandoned lock call removes its key with the rights of the server, even if it was refused.
+    CleanUpAsServer = "clean-up-as-server",
+    /// Consul door: prepared queries show their token to every reader.
+    ShowQueryToken = "show-query-token",
+    /// Native door: a keep-alive renews the lease before the rights are checked.
+    RenewBeforeRights = "renew-before-rights",
+    /// Kv: leases are listed for users without rights on their keys.
+    ListAllLeases = "list-all-leases",
+    /// Peer port: the shared secret is enough to change the members.
+    ObeyRemovedMember = "obey-removed-member",
+    /// Admin port: every local user may read protected data.
+    OpenAdminData = "open-admin-data",
+    /// Consul door: patterns have no size limit and are compiled for each request.
+    UnboundedPatterns = "unbounded-patterns",
+    /// HTTP/2: each new initial window size visits every stream.
+    WindowPerStream = "window-per-stream",
+    /// Kv: each put of a transaction checks the rights on all keys of its lease.
+    LeaseCheckPerPut = "lease-check-per-put",
+    /// Import: each member draws its own secret for the tokens.
+    RandomImportSecret = "random-import-secret",
+    /// Start: a node applies nothing until it has contact with a leader.
+    ForgetDecided = "forget-decided",
 }
 
 #[cfg(feature = "planted")]
 mod chosen {
-    use super::Bug;
     use std::cell::Cell;
 
+    use super::Bug;
+
     thread_local! {
-        static CHOSEN: Cell<Option<Bug>> = const { Cell::new(None) };
+        /// The variable `QUORATE_BUG` plants a bug in all threads of a process.
+        static CHOSEN: Cell<Option<Bug>> =
+            Cell::new(std::env::var("QUORATE_BUG").ok().and_then(|name| Bug::from_name(&name)));
     }
 
     /// From here on this thread's code has this bug, or none.
@@ -299,7 +324,19 @@ pub const fn is(_: Bug) -> bool {
     false
 }
 
+/// Does nothing in a build without planted bugs.
+#[cfg(not(feature = "planted"))]
+pub fn choose(_: Option<Bug>) {}
+
+/// Whether this build contains the planted bugs.
+pub const ENABLED: bool = cfg!(feature = "planted");
+
 impl Bug {
+    /// Whether `scripts/searches` finds this bug. `quorate-sim` finds all others.
+    pub fn is_of_searches(self) -> bool {
+        (Bug::CleanUpAsServer as usize..=Bug::RandomImportSecret as usize).contains(&(self as usize))
+    }
+
     /// It takes worlds with ZooKeeper sessions to find it.
     pub fn is_of_sessions(self) -> bool {
         matches!(

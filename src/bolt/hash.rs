@@ -4,8 +4,9 @@
 //! The hash covers the changes up to a revision, except those that a compaction may have removed already: at or below the
 //! compacted revision only the newest version of each key counts.
 
+use quorate_base::sum;
+
 use super::records::{Change, KEY, Revision};
-use crate::base::sum;
 
 /// Takes the changes in order.
 #[derive(Debug)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_protocol::ops::{Delete, Grant, History, Op, Put, Query, Range, Sort, Txn, flag};
+
 use super::config::Config;
 use super::error::Error;
 use super::pipe::Pipe;
 use super::responses::{self, Deleted, Kv, Lease, Outcome, Ranged, Totals};
 use super::watch::{Changes, WatchId};
-use crate::realms::kv::ops::{Delete, Grant, History, Op, Put, Query, Range, Sort, Txn, flag};
 
 /// Waits for every answer. All reads are linearizable unless `local_reads` is on.
 pub struct Client {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::tls::{self, BadTls};
+use quorate_tls::{self as tls, BadTls};
 
 /// The addresses of the servers, and the time limits.
 #[derive(Clone, Debug)]

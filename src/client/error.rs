@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::doors::native::wire::{FAULTS, Fault};
-use crate::realms::reply::Status;
+use quorate_protocol::reply::Status;
+use quorate_protocol::wire::{FAULTS, Fault};
 
 /// Why a request has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

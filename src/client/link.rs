@@ -5,11 +5,10 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_base::host_of;
+use quorate_protocol::wire::{self, Ask, Fault, Front, Head, Hello, Say, Welcome};
+use quorate_tls::Socket;
 use rustls::ClientConfig;
-
-use crate::base::host_of;
-use crate::doors::native::wire::{self, Ask, Fault, Front, Head, Hello, Say, Welcome};
-use crate::tls::Socket;
 
 pub(super) struct Link {
     socket: Socket,

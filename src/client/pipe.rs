@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use quorate_protocol::Open;
+use quorate_protocol::ops::{self, History, Op, Query};
+use quorate_protocol::reply::{Reply, Status};
+use quorate_protocol::wire::{self, Ask, Fault, HEAD, Hello, KIND, REQUEST_MAX, Say};
+
 use super::config::Config;
 use super::error::Error;
 use super::link::Link;
 use super::watch::{Changes, WatchId, Watches};
-use crate::doors::native::wire::{self, Ask, Fault, HEAD, Hello, KIND, REQUEST_MAX, Say};
-use crate::realms::core::Open;
-use crate::realms::kv::ops::{self, History, Op, Query};
-use crate::realms::reply::{Reply, Status};
 
 /// Identifies a request until it is finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,9 +1,10 @@
 //! Parses replies into owned values.
 
+use quorate_protocol::ops::reply_flag as flags;
+use quorate_protocol::ops::{Found, Op, RECORD, Record, Step, Txn};
+use quorate_protocol::reply::{Reply, Status};
+
 use super::error::Error;
-use crate::realms::kv::ops::reply_flag as flags;
-use crate::realms::kv::ops::{Found, Op, RECORD, Record, Step, Txn};
-use crate::realms::reply::{Reply, Status};
 
 /// A key and its value at some revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,13 +105,13 @@ impl From<Record<'_>> for Kv {
 }
 
 /// The only reply to a query.
-pub(crate) fn one(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
+pub fn one(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
     let reply = Reply::take(&mut bytes).ok_or(STRANGE)?;
     if reply.status == Status::Ok { Ok(reply) } else { Err(Error::Refused(reply.status)) }
 }
 
 /// The replies to a command's operations. The operations determine the replies' formats.
-pub(crate) fn outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
+pub fn outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
     let input = &mut bytes;
     let first = Reply::take(&mut &input[..]).ok_or(STRANGE)?;
     let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| outcome(op, input)).collect();
@@ -147,7 +148,7 @@ fn deleted(reply: &Reply<'_>) -> Result<Deleted, Error> {
     Ok(Deleted { revision: reply.revision, count, before })
 }
 
-pub(crate) fn ranged(reply: &Reply<'_>) -> Result<Ranged, Error> {
+pub fn ranged(reply: &Reply<'_>) -> Result<Ranged, Error> {
     let found = Found::open(reply.body).ok_or(STRANGE)?;
     let kvs: Vec<Kv> = Record::all(found.bytes).map(Kv::from).collect();
     if kvs.len() != found.records as usize || found.bytes.len() < kvs.len() * RECORD {
@@ -182,7 +183,7 @@ fn txn(ask: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, Error> {
 }
 
 /// A lease, and the key at which the list of its keys continues.
-pub(crate) fn lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
+pub fn lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
     let body = reply.body;
     let tail = body.get(32..).ok_or(STRANGE)?;
     let next = (word(body, 24)? >> 32) as usize;
@@ -194,7 +195,7 @@ pub(crate) fn lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error
 }
 
 /// Leases, and the id after which the list continues.
-pub(crate) fn leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error> {
+pub fn leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error> {
     let words = reply.body.get(8..).ok_or(STRANGE)?; // The first word is the total number of leases.
     let (words, []) = words.as_chunks::<8>() else { return Err(STRANGE) };
     let leases: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
@@ -203,7 +204,7 @@ pub(crate) fn leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error
     Ok((leases, if partial { last } else { None }))
 }
 
-pub(crate) fn totals(reply: &Reply<'_>) -> Result<Totals, Error> {
+pub fn totals(reply: &Reply<'_>) -> Result<Totals, Error> {
     let body = reply.body;
     Ok(Totals {
         revision: reply.revision,

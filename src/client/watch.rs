@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_protocol::ops::{self, Group, History, Record};
+use quorate_protocol::reply::Reply;
+
 use super::error::Error;
 use super::responses::Kv;
-use crate::realms::kv::ops::{self, Group, History, Record};
-use crate::realms::reply::Reply;
 
 /// Identifies a watch until it is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

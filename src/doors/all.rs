@@ -1,38 +1,39 @@
-//! The list of doors: a line for each, with its number, its folder and its type. Nothing else in the house names them all.
+//! The list of doors: a line for each, with its folder and its type. Nothing else in the house names them all.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_base::keys::{BadConfig, bad};
+use quorate_base::ports::{Datagrams, Listener};
+use quorate_base::{ConnId, Identity, Index, Nanos, Origin, Right};
+use quorate_observe::Text;
+use quorate_state::RealmId;
+
 use super::browse::Browser;
-use super::server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Worker};
 use super::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken};
-use crate::base::keys::{BadConfig, bad};
-use crate::base::{ConnId, Identity, Index, Nanos, Origin, Right};
-use crate::observe::Text;
-use crate::ports::{Datagrams, Listener};
-use crate::state::RealmId;
+use super::{Counted, Host, NodeKeys, Numbered, Page, Places, Seen, Server, Worker};
 
 macro_rules! doors {
-    ($($number:literal $folder:ident $Door:ident;)* for tests: $($toy:tt)*) => {
+    ($($folder:ident $Door:ident;)* #[cfg(test)] $($toy:tt)*) => {
         #[cfg(not(test))]
-        lanes! { $($number $folder $Door;)* }
+        lanes! { $($folder $Door;)* }
         #[cfg(not(test))]
-        servers! { $($number $folder $Door;)* }
+        servers! { $($folder $Door;)* }
         #[cfg(test)]
-        lanes! { $($number $folder $Door;)* $($toy)* }
+        lanes! { $($folder $Door;)* $($toy)* }
         #[cfg(test)]
-        servers! { $($number $folder $Door;)* $($toy)* }
+        servers! { $($folder $Door;)* $($toy)* }
     };
 }
 
 doors! {
-    0 native Native;
-    1 zk Zk;
-    2 etcd Etcd;
-    3 consul Consul;
-    4 consul_dns Dns;
-    for tests:
-    99 memcached Memcached;
+    native Native;
+    zk Zk;
+    etcd Etcd;
+    consul Consul;
+    consul_dns Dns;
+    #[cfg(test)]
+    memcached Memcached;
 }
 
 /// What its door says of a listener. `None`: it is no door's, but the other nodes'.
@@ -46,10 +47,7 @@ fn its<D>(door: &mut Option<D>) -> &mut D {
 }
 
 /// A session of one door among those of all.
-pub trait OneOf: Sized {
-    /// That door's place in the list.
-    const DOOR: u32;
-
+pub trait OneOf: Numbered + Sized {
     /// `None`: it is another door's.
     fn of(any: &mut AnySession) -> Option<&mut Self>;
 }

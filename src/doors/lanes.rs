@@ -1,7 +1,7 @@
 //! What follows from the list of doors for one edge lane: its doors, their sessions, and the way from the stage to them.
 
 macro_rules! lanes {
-    ($($nth:literal $name:ident $Door:ident;)*) => {
+    ($($name:ident $Door:ident;)*) => {
         /// One edge lane's doors. One that is not there costs nothing.
         #[derive(Default)]
         pub struct Doors {
@@ -16,8 +16,6 @@ macro_rules! lanes {
         }
 
         $(impl OneOf for super::$name::Session {
-            const DOOR: u32 = $nth;
-
             fn of(any: &mut AnySession) -> Option<&mut Self> {
                 if let AnySession::$Door(session) = any { Some(session) } else { None }
             }
@@ -38,14 +36,14 @@ macro_rules! lanes {
                 by: Option<&Identity>,
             ) -> Option<AnySession> {
                 match at.door {
-                    $($nth => self.$name.as_mut().map(|door| AnySession::$Door(door.open(cx, at, from, by))),)*
+                    $(super::$name::Session::DOOR => self.$name.as_mut().map(|door| AnySession::$Door(door.open(cx, at, from, by))),)*
                     _ => None,
                 }
             }
 
             pub fn on_datagrams(&mut self, at: Listener, all: &Datagrams, crowd: &mut impl Crowds) {
                 match at.door {
-                    $($nth => self.$name.iter_mut().for_each(|door| door.on_datagrams(at, all, crowd)),)*
+                    $(super::$name::Session::DOOR => self.$name.iter_mut().for_each(|door| door.on_datagrams(at, all, crowd)),)*
                     _ => {}
                 }
             }
@@ -66,14 +64,14 @@ macro_rules! lanes {
 
             /// The outcome of a door's own write.
             pub fn on_own_outcome(&mut self, door: u32, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowds) {
-                $(if door == $nth && let Some(door) = &mut self.$name {
+                $(if door == super::$name::Session::DOOR && let Some(door) = &mut self.$name {
                     door.on_own_outcome(token, outcome, crowd);
                 })*
             }
 
             /// The answer to a door's own read.
             pub fn on_own_answer(&mut self, door: u32, token: u64, answer: Answer<'_>, crowd: &mut impl Crowds) {
-                $(if door == $nth && let Some(door) = &mut self.$name {
+                $(if door == super::$name::Session::DOOR && let Some(door) = &mut self.$name {
                     door.on_own_answer(token, answer, crowd);
                 })*
             }
@@ -113,11 +111,11 @@ macro_rules! lanes {
             /// False: not all is told, and this is to be called again with the same changes.
             pub fn on_changes(&mut self, at: Index, realm: RealmId, changes: &[u8], crowd: &mut impl Crowds) -> bool {
                 $(
-                    if $nth >= self.told
+                    if super::$name::Session::DOOR >= self.told
                         && let Some(door) = self.$name.as_mut().filter(|door| door.serves(realm))
                         && !door.on_changes(at, realm, changes, crowd)
                     {
-                        self.told = $nth;
+                        self.told = super::$name::Session::DOOR;
                         return false;
                     }
                 )*

@@ -3,19 +3,24 @@
 
 use std::net::SocketAddr;
 
+use quorate_base::keys;
+use quorate_base::keys::BadConfig;
+use quorate_base::ports::Listener;
+use quorate_base::{ConnId, Identity, Index, Origin};
+use quorate_realms::kv::ops::{self, Found, Op, Put, Query, Range};
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+
 use super::{
-    Answer, Crowd, Cx, Door, Host, Level, ListenerSpec, NodeKeys, OneOf, Outcome, Places, Stop, Taken, Tls,
-    Write,
+    Answer, Crowd, Cx, Door, Host, Level, ListenerSpec, NodeKeys, Numbered, Outcome, Places, Stop, Taken,
+    Tls, Write,
 };
-use crate::base::keys::BadConfig;
-use crate::base::{ConnId, Identity, Index, Origin};
-use crate::keys;
-use crate::ports::Listener;
-use crate::realms::kv::ops::{self, Found, Op, Put, Query, Range};
-use crate::realms::reply::{Reply, Status};
-use crate::state::RealmId;
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
+
+impl Numbered for Session {
+    const DOOR: u32 = 99;
+}
 
 const LINE_MAX: usize = 1024;
 const VALUE_MAX: usize = 1 << 20;
@@ -172,25 +177,46 @@ impl super::Server for Server {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{BootCount, Nanos, NodeId};
+    use quorate_realms::{Effects, Machine, Stamp};
+    use quorate_state::Command;
+
     use super::*;
-    use crate::config;
-    use crate::doors::native::tests::world::World;
+    use crate::{Doors, Link, PendingRequests};
 
     #[test]
-    fn a_door_is_a_folder_and_a_line() {
-        let config = config::Args::from_toml("memcached = '127.0.0.1:11211'").unwrap().check(1).unwrap();
-        assert!(config.listen.contains(&(LISTENER, "127.0.0.1:11211".parse().unwrap())));
+    fn a_line_in_the_list_gives_a_door_its_listener_and_its_requests() {
+        let address = "127.0.0.1:11211".parse().unwrap();
+        let args = crate::Args::from_toml("memcached = '127.0.0.1:11211'").unwrap();
+        let node =
+            NodeKeys { id: NodeId(1), data: "data".as_ref(), peer: None, in_tls: false, doors: &args.each() };
+        assert!(args.check(&node).unwrap().0.contains(&(LISTENER, address)));
 
-        let mut world = World::new(Default::default());
-        let conn = world.connect_to(1, LISTENER);
-        let mut ask = |request: &str| {
-            world.bytes(conn, request.as_bytes());
-            world.settle();
-            String::from_utf8(world.take_bytes(conn)).unwrap()
-        };
-        assert_eq!(ask("get a\r\n"), "END\r\n");
-        assert_eq!(ask("set a 0 0 5\r\nhel"), "", "the value is not there yet");
-        assert_eq!(ask("lo\r\nget a\r\nget b\r\n"), "STORED\r\nVALUE a 0 5\r\nhello\r\nEND\r\nEND\r\n");
-        assert_eq!(ask("drop a\r\n"), "ERROR\r\n");
+        let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
+        let mut pending = PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
+        let (conn, mut link, mut machine) =
+            (ConnId { slot: 0, generation: 1 }, Link::default(), Machine::new());
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
+        assert_eq!(
+            doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes,
+            0,
+            "the value is incomplete"
+        );
+        doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
+
+        let (_, _, commands) = pending.take_commands(Vec::new());
+        let stamp = Stamp { index: Index(1), wall_ms: 0, ticks: Nanos(0), level: 1 };
+        let mut effects = Effects::of(true);
+        let _ = machine.apply(&stamp, &Command::all(&commands).next().unwrap(), true, &mut effects).unwrap();
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        doors.on_outcome(session, &mut cx, 0, Outcome::Done { at: stamp.index, reply: &effects.reply });
+        doors.on_bytes(session, &mut cx, b"get a\r\n");
+
+        let mut found = Vec::new();
+        machine.read(RealmId::Kv as u8, &pending.linear.bytes, &mut found);
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        doors.on_answer(session, &mut cx, 0, Answer::Found(&found));
+        assert_eq!(cx.out(), b"ERROR\r\nSTORED\r\nVALUE a 0 5\r\nhello\r\nEND\r\n");
     }
 }

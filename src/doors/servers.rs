@@ -2,10 +2,10 @@
 //! operators see of them.
 
 macro_rules! servers {
-    ($($nth:literal $name:ident $Door:ident;)*) => {
+    ($($name:ident $Door:ident;)*) => {
         /// All that doors may have, in the order of the list.
         pub fn listeners() -> impl Iterator<Item = (Listener, &'static ListenerSpec)> {
-            let doors = [$(($nth, <super::$name::$Door as Door>::LISTENERS)),*];
+            let doors = [$((super::$name::Session::DOOR, <super::$name::$Door as Door>::LISTENERS)),*];
             let each = |(door, all): (u32, &'static [ListenerSpec])| {
                 (0..).zip(all).map(move |(nth, spec)| (Listener { door, nth }, spec))
             };
@@ -17,7 +17,7 @@ macro_rules! servers {
 
         /// The place in it of the door with this number; past the end for one that is nobody's.
         pub fn place(door: u32) -> usize {
-            [$($nth),*].iter().position(|nth| *nth == door).unwrap_or(NAMES.len())
+            [$(super::$name::Session::DOOR),*].iter().position(|nth| *nth == door).unwrap_or(NAMES.len())
         }
 
         /// What an operator says to each door.
@@ -31,6 +31,11 @@ macro_rules! servers {
             /// Each door takes its own keys from the file.
             pub fn from_toml(text: &str) -> Result<Args, BadConfig> {
                 Ok(Args { $($name: toml::from_str(text).map_err(|why| bad("file", why.to_string()))?,)* })
+            }
+
+            /// The arguments of each door, for `NodeKeys`.
+            pub fn each(&self) -> Vec<&dyn std::any::Any> {
+                vec![$(&self.$name),*]
             }
 
             pub fn or(self, file: Args) -> Args {
@@ -91,7 +96,7 @@ macro_rules! servers {
             }
 
             pub fn numbers(&self, now: Nanos, text: &mut Text) {
-                $(if self.listen.contains(&$nth) {
+                $(if self.listen.contains(&super::$name::Session::DOOR) {
                     self.$name.numbers(now, text);
                 })*
             }
@@ -103,35 +108,35 @@ macro_rules! servers {
 
             /// Where the pages of each begin.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
-                let all = [$(($nth, <super::$name::Server as Server>::PAGES)),*];
+                let all = [$((super::$name::Session::DOOR, <super::$name::Server as Server>::PAGES)),*];
                 let listen = self.listen.clone();
                 all.into_iter().filter_map(|(door, root)| Some((door, root?))).filter(move |(door, _)| listen.contains(door))
             }
 
             pub fn page(&self, door: u32, name: &str) -> (&'static str, Right) {
                 match door {
-                    $($nth => self.$name.page(name),)*
+                    $(super::$name::Session::DOOR => self.$name.page(name),)*
                     _ => ("", Right::ReadAll),
                 }
             }
 
             pub fn ask(&self, door: u32, name: &str) -> Option<u64> {
                 match door {
-                    $($nth => self.$name.ask(name),)*
+                    $(super::$name::Session::DOOR => self.$name.ask(name),)*
                     _ => None,
                 }
             }
 
             pub fn has_answered(&self, door: u32, asked: u64) -> bool {
                 match door {
-                    $($nth => self.$name.has_answered(asked),)*
+                    $(super::$name::Session::DOOR => self.$name.has_answered(asked),)*
                     _ => true,
                 }
             }
 
             pub fn show(&self, door: u32, name: &str, now: Nanos) -> Page {
                 match door {
-                    $($nth => self.$name.show(name, now),)*
+                    $(super::$name::Session::DOOR => self.$name.show(name, now),)*
                     _ => Page::default(),
                 }
             }

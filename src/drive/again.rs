@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::drive::threads;
+use crate::threads;
 
 /// Time between two checks of the files.
 const LOOK: Duration = Duration::from_secs(1);

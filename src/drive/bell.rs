@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-use crate::pipeline::lane::Bell;
+use quorate_pipeline::lane::Bell;
 
 const AWAKE: u8 = 0;
 const ASLEEP: u8 = 1;
@@ -56,6 +56,7 @@ impl Doorbell {
     }
 
     /// The next ring wakes this task.
+    #[cfg(feature = "glommio")]
     pub(super) fn set_waker(&self, waker: Waker) {
         *self.waker.lock().expect("nobody panics while waking") = Some(waker);
     }

@@ -1,6 +1,6 @@
 //! The server's only clocks.
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// The monotonic clock.
 pub fn now() -> Nanos {

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::base::{Block, ConnId, Index, Nanos, Rng};
+use quorate_base::ports::{DiskEvent, Ended, Ends, File, Listener, NetEvent, Turn};
+use quorate_base::{Block, ConnId, Index, Nanos, Rng};
+use quorate_observe::LoopCounters;
+use quorate_pipeline::lane::{Rx, Tx, lane_with_bell};
+use quorate_pipeline::station::{Ports, Station};
+
 use crate::config::Runtime;
-use crate::drive::{Dir, Doorbell, Setup, run};
-use crate::observe::LoopCounters;
-use crate::pipeline::lane::{Rx, Tx, lane_with_bell};
-use crate::pipeline::station::{Ports, Station};
-use crate::ports::{DiskEvent, Ended, Ends, File, Listener, NetEvent, Turn};
+use crate::{Dir, Doorbell, Setup, run};
 
 mod datagrams;
 mod peers;
@@ -22,7 +23,12 @@ mod peers;
 #[allow(dead_code, reason = "the tests of whole servers use its other half")]
 mod ports;
 
-const EACH: [Runtime; 3] = [Runtime::Ring, Runtime::Poll, Runtime::Glommio];
+const EACH: [Runtime; 2 + cfg!(feature = "glommio") as usize] = [
+    Runtime::Ring,
+    Runtime::Poll,
+    #[cfg(feature = "glommio")]
+    Runtime::Glommio,
+];
 
 /// For events that take only moments. Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -190,7 +196,7 @@ impl Station for Probe {
             DiskEvent::Created { result, .. } => ("created".into(), result),
             DiskEvent::Removed { result, .. } => ("removed".into(), result),
             DiskEvent::Read { result: Ok(block), .. } => {
-                (format!("read {} {:x}", block.len(), crate::base::sum::crc32c(&block)), Ok(()))
+                (format!("read {} {:x}", block.len(), quorate_base::sum::crc32c(&block)), Ok(()))
             }
             DiskEvent::Read { result: Err(e), .. } => ("read".into(), Err(e)),
         };
@@ -505,7 +511,7 @@ fn a_parcel_wakes_the_loop_and_so_does_its_deadline() {
     for runtime in EACH {
         let bell = Doorbell::new().unwrap();
         let (mut tx, rx): (Tx<u32>, Rx<u32>) = lane_with_bell(1024, bell.clone());
-        let alarm = Some(crate::drive::now().plus(Nanos::from_millis(200)));
+        let alarm = Some(crate::now().plus(Nanos::from_millis(200)));
         let probe = Probe { inbox: Some(rx), alarm, ..Probe::default() };
         let log = probe.log.clone();
         let mut setup = Setup::new(bell.clone());
@@ -533,7 +539,7 @@ fn a_parcel_wakes_the_loop_and_so_does_its_deadline() {
 #[test]
 fn the_disk_does_what_it_is_told_and_says_what_it_could_not() {
     for runtime in EACH {
-        let at = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/target").unwrap();
+        let at = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap();
         let dir = Arc::new(Dir::open(at.path()).unwrap());
         let (segment, gone) = (File::Segment(1), File::Snapshot(Index(9)));
         let (old, new) = (File::Snapshot(Index(2)), File::Snapshot(Index(3)));
@@ -569,15 +575,16 @@ fn the_disk_does_what_it_is_told_and_says_what_it_could_not() {
         let has = |text: &str| assert!(log.iter().any(|l| l.contains(text)), "no {text:?} in {log:#?}");
         has("created");
         has("creation of segment-00001 at offset 0 failed: it exists already");
-        has(&format!("read {} {:x}", 1 << 20, crate::base::sum::crc32c(&vec![0; 1 << 20])));
+        has(&format!("read {} {:x}", 1 << 20, quorate_base::sum::crc32c(&vec![0; 1 << 20])));
         (1..=16).for_each(|token| has(&format!("written {token}")));
-        has(&format!("read {} {:x}", whole.len(), crate::base::sum::crc32c(&whole)));
+        has(&format!("read {} {:x}", whole.len(), quorate_base::sum::crc32c(&whole)));
         has("read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were moved");
         has("read of snapshot-00000000000000000009 at offset 0 failed");
         has("write of snapshot-00000000000000000009 at offset 0 failed");
         has("removed");
         has("read of segment-00001 at offset 0 failed: No such file");
-        let page = |of: &Block| format!("read 4096 {:x}", crate::base::sum::crc32c(&of.padded()[4096..8192]));
+        let page =
+            |of: &Block| format!("read 4096 {:x}", quorate_base::sum::crc32c(&of.padded()[4096..8192]));
         has(&page(&blocks[0]));
         has(&page(&blocks[1]));
         has("read of snapshot-00000000000000000003 at offset 8192 failed: only 0 of 4096 bytes were moved");

@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsRawFd, RawFd};
 use std::ptr::null_mut;
 
-use crate::drive::socket::{LocalAddr, RawAddr};
-use crate::ports::{Datagrams, Ends, Listener};
+use quorate_base::ports::{Datagrams, Ends, Listener};
+
+use crate::socket::{LocalAddr, RawAddr};
 
 /// The most datagrams that one call moves.
 const AT_ONCE: usize = 32;

@@ -12,9 +12,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::base::{BlockMut, Index, PAGE};
-use crate::drive::late_writes;
-use crate::ports::{self, DiskFault};
+use quorate_base::ports::{self, DiskFault};
+use quorate_base::{BlockMut, Index, PAGE};
+
+use crate::late_writes;
 
 const LOCK: &str = "lock";
 const UNFINISHED: &str = ".new";

@@ -6,16 +6,16 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use quorate_base::ports::{Datagrams, Disk, DiskEvent, Ended, File, Listener, Net, NetEvent, Turn};
+use quorate_base::{ANYBODY, Block, ConnId, Identity, Nanos, sum};
+use quorate_observe::{Act, Audit, LoopCounters, Repeats};
+use quorate_pipeline::station::{Ports, Station};
+use quorate_pipeline::strangers::Strangers;
+use quorate_tls as tls;
 use rustls::{ClientConnection, Connection, ServerConnection};
 
-use crate::base::{ANYBODY, Block, ConnId, Identity, Nanos, sum};
-use crate::drive::keys::KeyRing;
-use crate::drive::{door_name, memory};
-use crate::observe::{Act, Audit, LoopCounters, Repeats};
-use crate::pipeline::station::{Ports, Station};
-use crate::pipeline::strangers::Strangers;
-use crate::ports::{Datagrams, Disk, DiskEvent, Ended, File, Listener, Net, NetEvent, Turn};
-use crate::tls;
+use crate::keys::KeyRing;
+use crate::{door_name, memory};
 
 /// The time limit of a handshake, and of sending the last bytes. Both have the same limit, so that they fall due in order.
 const HANDSHAKE: Nanos = Nanos(5_000_000_000);

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use quorate_base::{Block, ClusterId};
+use quorate_journal as journal;
+
 use super::serve::{founding, journal_error};
-use crate::base::{Block, ClusterId};
 use crate::config::Config;
-use crate::drive::start::StartError;
-use crate::drive::{Dir, Files, keep_out, room};
-use crate::journal;
+use crate::start::StartError;
+use crate::{Dir, Files, keep_out, room};
 
 /// `chunks` are the data of a snapshot at index 1, the first of the cluster.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {

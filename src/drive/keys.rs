@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use quorate_base::ports::Listener;
+use quorate_doors::{Tls, listener};
+use quorate_tls::{self as tls, BadTls, Names, Papers, Shown, Trust};
 use rustls::{ClientConfig, ServerConfig};
 
+use crate::again::Again;
 use crate::config::{ByHost, Clients, Config};
-use crate::doors::{Tls, listener};
-use crate::drive::again::Again;
-use crate::ports::Listener;
-use crate::tls::{self, BadTls, Names, Papers, Shown, Trust};
 
 /// `None`: without TLS.
 #[derive(Default)]

@@ -62,17 +62,19 @@ fn holder(file: &File) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::base::{Block, BlockMut, PAGE};
-    use crate::drive::{Dir, Files};
-    use crate::ports::{File as Name, Media};
     use std::os::fd::AsRawFd;
     use std::os::unix::fs::FileExt;
     use std::os::unix::process::ExitStatusExt;
     use std::sync::Arc;
 
+    use quorate_base::ports::{File as Name, Media};
+    use quorate_base::{Block, BlockMut, PAGE};
+
+    use super::*;
+    use crate::{Dir, Files};
+
     fn scratch() -> tempfile::TempDir {
-        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/target").unwrap()
+        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
     }
 
     /// The successor read the log before the last write of its killed predecessor had landed.

@@ -6,8 +6,9 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use crate::base::{ConnId, Nanos};
-use crate::drive::socket;
+use quorate_base::{ConnId, Nanos};
+
+use crate::socket;
 
 /// Time between two checks of a connection.
 const LOOK: Nanos = Nanos(200_000_000);

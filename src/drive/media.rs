@@ -3,9 +3,10 @@
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use crate::base::{Block, PAGE};
-use crate::drive::dir::{Dir, fault};
-use crate::ports::{DiskFault, File, Media};
+use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::{Block, PAGE};
+
+use crate::dir::{Dir, fault};
 
 /// The files of one open data directory. All writes fail in a directory that is opened read-only.
 pub struct Files {
@@ -42,7 +43,7 @@ impl Media for Files {
             let done = self.handle(file).and_then(|f| f.read_exact_at(into, offset));
             return done.map_err(|e| fault("read", file, offset, e));
         }
-        let mut pages = crate::base::BlockMut::zeroed(into.len().next_multiple_of(PAGE).min(1 << 20));
+        let mut pages = quorate_base::BlockMut::zeroed(into.len().next_multiple_of(PAGE).min(1 << 20));
         let mut at = offset;
         for part in into.chunks_mut(1 << 20) {
             let len = part.len().next_multiple_of(PAGE);
@@ -72,13 +73,15 @@ impl Media for Files {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::base::Index;
-    use crate::drive::dir::DirError;
     use std::os::unix::fs::PermissionsExt;
 
+    use quorate_base::Index;
+
+    use super::*;
+    use crate::dir::DirError;
+
     fn scratch() -> tempfile::TempDir {
-        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/target").unwrap()
+        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::ports::Names;
+use quorate_base::ports::Names;
 
 /// Time between two lookups of a name.
 const AGAIN: Duration = Duration::from_secs(5);
@@ -71,8 +71,9 @@ impl Names for Resolver {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Instant;
+
+    use super::*;
 
     #[test]
     fn a_name_is_found_once_it_was_looked_up() {

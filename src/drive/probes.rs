@@ -8,10 +8,9 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use quorate_doors::probe::{Event, Place, Probe, Reach, Step, Tls};
+use quorate_tls::{self as tls, Socket};
 use rustls::ClientConfig;
-
-use crate::doors::probe::{Event, Place, Probe, Reach, Step, Tls};
-use crate::tls::{self, Socket};
 
 /// The most probes that run at once; others wait.
 const THREADS_MAX: usize = 128;

@@ -5,11 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::NodeId;
+use quorate_pipeline::peer::{DOUBT, DirKey, Question, Secrets, take_answer};
+use quorate_tls::Socket;
 use rustls::ClientConfig;
-
-use crate::base::NodeId;
-use crate::pipeline::peer::{DOUBT, DirKey, Question, Secrets, take_answer};
-use crate::tls::Socket;
 
 /// The longest answer that is accepted.
 const ANSWER_MAX: usize = 16 << 20;

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::ports::Media;
+use quorate_journal::{Params, Room, TooSmall, superblock};
+use quorate_pipeline::volume::Volume;
+
 use crate::config::Config;
-use crate::drive::start::StartError;
-use crate::journal::{Params, Room, TooSmall, superblock};
-use crate::pipeline::volume::Volume;
-use crate::ports::Media;
+use crate::start::StartError;
 
 /// Reserved for other programs and the file system itself: a 32nd of its size, within these bounds.
 const RESERVE: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;

@@ -1,9 +1,10 @@
 //! Measures a loop's rounds: the time between two polls for events. Long rounds are reported with the work that caused them.
 
-use crate::base::Nanos;
-use crate::drive::clock;
-use crate::observe::{LoopCounters, Repeats};
-use crate::pipeline::station::Station;
+use quorate_base::Nanos;
+use quorate_observe::{LoopCounters, Repeats};
+use quorate_pipeline::station::Station;
+
+use crate::clock;
 
 /// A round's turns end after this time, so that the loop polls for events.
 const LOOK: Nanos = Nanos(1_000_000);

@@ -5,34 +5,33 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::base::sum::hash128;
-use crate::base::{
+use quorate_base::ports::{File, Listener, Media};
+use quorate_base::sum::hash128;
+use quorate_base::{
     BlockMut, BootCount, Chain, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Origin, Rights,
     Role,
 };
+use quorate_doors::Servers;
+use quorate_journal::parcel::Base;
+use quorate_journal::snapshot::{self, Checked, Trailer};
+use quorate_journal::{self as journal, Expect, OpenError, Opened, Params, superblock};
+use quorate_observe::LoopCounters;
+use quorate_pipeline::edge::{Edge, Limits};
+use quorate_pipeline::lane::{Bell, silent};
+use quorate_pipeline::layout::Stage;
+use quorate_pipeline::node::{Core, Spot, Tuning};
+use quorate_pipeline::order::OrderLimits;
+use quorate_pipeline::peer::DirKey;
+use quorate_pipeline::share::Share;
+use quorate_replica::Replica;
+
+use crate::again::{self, Again};
 use crate::config::Config;
-use crate::doors::Servers;
-use crate::drive::again::{self, Again};
-use crate::drive::guard::Guard;
-use crate::drive::keys::KeyRing;
-use crate::drive::names::Resolver;
-use crate::drive::start::StartError;
-use crate::drive::{
-    Dir, Doorbell, Files, Setup, Threads, admin, clock, keep_out, memory, room, sources, start,
-};
-use crate::journal::parcel::Base;
-use crate::journal::snapshot::{self, Checked, Trailer};
-use crate::journal::{self, Expect, OpenError, Opened, Params, superblock};
-use crate::observe::LoopCounters;
-use crate::pipeline::edge::{Edge, Limits};
-use crate::pipeline::lane::{Bell, silent};
-use crate::pipeline::layout::Stage;
-use crate::pipeline::node::{Core, Spot, Tuning};
-use crate::pipeline::order::OrderLimits;
-use crate::pipeline::peer::DirKey;
-use crate::pipeline::share::Share;
-use crate::ports::{File, Listener, Media};
-use crate::replica::Replica;
+use crate::guard::Guard;
+use crate::keys::KeyRing;
+use crate::names::Resolver;
+use crate::start::StartError;
+use crate::{Dir, Doorbell, Files, Setup, Threads, admin, clock, keep_out, memory, room, sources, start};
 
 /// The configuration's file, and a function that reads from it who may do what at the admin door.
 pub struct Reread {

@@ -3,11 +3,12 @@
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;
 
-use crate::base::Nanos;
-use crate::drive::bell::Doorbell;
-use crate::drive::dir::Dir;
-use crate::observe::LoopCounters;
-use crate::ports::Listener;
+use quorate_base::Nanos;
+use quorate_base::ports::Listener;
+use quorate_observe::LoopCounters;
+
+use crate::bell::Doorbell;
+use crate::dir::Dir;
 
 /// The limit of connections with other nodes, dialled and accepted. Clients' connections do not count here. Each member needs
 /// two, and those of strangers are closed after some seconds.

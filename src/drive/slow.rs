@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
-use crate::drive::bell::Doorbell;
-use crate::drive::dir::{Dir, Leaving};
-use crate::pipeline::lane::Bell;
-use crate::ports::{DiskEvent, File};
+use quorate_base::ports::{DiskEvent, File};
+use quorate_pipeline::lane::Bell;
+
+use crate::bell::Doorbell;
+use crate::dir::{Dir, Leaving};
 
 enum Job {
     Create { token: u64, file: File, len: u64 },

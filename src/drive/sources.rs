@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::doors::{Counted, Totals};
-use crate::drive::admin::{Course, Paces, Source};
-use crate::drive::start::files_max;
-use crate::observe::{Counter, LoopCounters, Published, Text};
-use crate::pipeline::edge::{Counters, Edge, Waited};
-use crate::pipeline::lane::Depth;
-use crate::pipeline::order::Order;
-use crate::pipeline::peer::Peers;
+use quorate_doors::{Counted, Totals};
+use quorate_observe::{Counter, LoopCounters, Published, Text};
+use quorate_pipeline::edge::{Counters, Edge, Waited};
+use quorate_pipeline::lane::Depth;
+use quorate_pipeline::order::Order;
+use quorate_pipeline::peer::Peers;
+
+use crate::admin::{Course, Paces, Source};
+use crate::start::files_max;
 
 pub fn of_loop(name: String, counters: Arc<LoopCounters>) -> Source {
     Box::new(move |text: &mut Text| {
@@ -103,7 +104,7 @@ fn process(text: &mut Text) {
         .collect();
     let field = |nth: usize| fields.get(nth).copied().unwrap_or(0);
     // After the process' name: state is field 1, user and system ticks are 12 and 13, resident pages 22.
-    let resident = field(22) * crate::base::PAGE as u64;
+    let resident = field(22) * quorate_base::PAGE as u64;
     text.foreign("process_resident_memory_bytes", "Memory that the process has.", resident);
     let ticks = (field(12) + field(13)) as f64 / 100.0;
     text.foreign("process_cpu_seconds", "Processor time that the process has used.", ticks);

@@ -5,16 +5,17 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_base::ports::{DiskFault, Listener};
+use quorate_doors::{self as doors, Host};
+use quorate_journal::OpenError;
+use quorate_pipeline::peer::Secrets;
+use quorate_tls as tls;
+
 use crate::config::{BadConfig, Config, Runtime};
-use crate::doors::{self, Host};
-use crate::drive::dir::{DirError, after_the_dead};
-use crate::drive::serve::random;
-use crate::drive::setup::PEERS_MAX;
-use crate::drive::{again::Again, clock, kernel, probes};
-use crate::journal::OpenError;
-use crate::pipeline::peer::Secrets;
-use crate::ports::{DiskFault, Listener};
-use crate::tls;
+use crate::dir::{DirError, after_the_dead};
+use crate::serve::random;
+use crate::setup::PEERS_MAX;
+use crate::{again::Again, clock, kernel, probes};
 
 /// Why the server does not start: what failed, where, and what to do next.
 #[derive(Debug, thiserror::Error)]
@@ -310,9 +311,10 @@ fn set_limit(which: libc::__rlimit_resource_t, soft: u64, hard: u64) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_pipeline::layout::{Pin, layout};
+
     use super::*;
     use crate::config::Args;
-    use crate::pipeline::layout::{Pin, layout};
 
     #[test]
     fn locked_memory_is_within_two_mebibytes() {

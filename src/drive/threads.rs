@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use quorate_pipeline::layout::Loop;
+use quorate_pipeline::station::Station;
+
+use crate::bell::Doorbell;
 use crate::config::Runtime;
-use crate::drive::bell::Doorbell;
-use crate::drive::setup::Setup;
-use crate::pipeline::layout::Loop;
-use crate::pipeline::station::Station;
+use crate::setup::Setup;
 
 /// Signals that stop the server.
 const ENDS: [libc::c_int; 2] = [libc::SIGTERM, libc::SIGINT];

@@ -4,7 +4,7 @@
 //! for byte. What is specific to a node (its watermark, the batch's place on its disk) is kept outside, in header
 //! blocks.
 
-use crate::base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, sum};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, sum};
 
 /// Bytes of the head. Commands follow directly, each 16-byte aligned.
 pub const BATCH_HEAD: usize = 128;

@@ -1,8 +1,9 @@
 //! Why a data directory could not be opened. In all these cases nothing has been written to it.
 
-use crate::base::{Build, ClusterId, Index, NodeId};
-use crate::journal::snapshot::BadSnapshot;
-use crate::ports::{DiskFault, File};
+use quorate_base::ports::{DiskFault, File};
+use quorate_base::{Build, ClusterId, Index, NodeId};
+
+use crate::snapshot::BadSnapshot;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {

@@ -1,13 +1,14 @@
 //! Formats a data directory: writes the segments first and the superblock last, so that an interrupted format does
 //! not count as a data directory.
 
-use crate::base::{Block, BootCount, Build, Chain, ClusterId, Epoch, Index, MemberId, Membership, Nanos};
-use crate::journal::OpenError;
-use crate::journal::layout::Params;
-use crate::journal::parcel::{Base, Marks};
-use crate::journal::snapshot;
-use crate::journal::superblock::{FILE_BYTES, Super};
-use crate::ports::{File, Media};
+use quorate_base::ports::{File, Media};
+use quorate_base::{Block, BootCount, Build, Chain, ClusterId, Epoch, Index, MemberId, Membership, Nanos};
+
+use crate::OpenError;
+use crate::layout::Params;
+use crate::parcel::{Base, Marks};
+use crate::snapshot;
+use crate::superblock::{FILE_BYTES, Super};
 
 /// Creates a new, empty log for a node with a random incarnation. `config` is the founding configuration, or empty
 /// for a node that joins. A joining node does not vote until the log names its incarnation, since an earlier holder

@@ -7,9 +7,10 @@
 
 use std::collections::VecDeque;
 
-use crate::base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE, sum};
-use crate::journal::layout::Place;
-use crate::journal::{BATCH_HEAD, BatchHead};
+use quorate_base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE, sum};
+
+use crate::layout::Place;
+use crate::{BATCH_HEAD, BatchHead};
 
 /// Heads in a frame: that of its batch and those of the last batches before it.
 pub const HEADS_MAX: usize = 24;
@@ -202,9 +203,10 @@ impl Frame {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{Chain, Epoch, Nanos};
+
     use super::*;
-    use crate::base::{Chain, Epoch, Nanos};
-    use crate::journal::Builder;
+    use crate::Builder;
 
     fn heads(count: u64) -> VecDeque<Entry> {
         let head = |n| {

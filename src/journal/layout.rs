@@ -4,8 +4,9 @@
 //! They are written alternately, so that a torn write leaves the other one intact. The other slots follow the index: slot
 //! `2 + (index - first)` belongs to batch `index`, even if batches were cut and written anew in between.
 
-use crate::base::{Index, PAGE};
-use crate::journal::BATCH_MAX;
+use quorate_base::{Index, PAGE};
+
+use crate::BATCH_MAX;
 
 /// The state frames of a header zone.
 pub const STATE_SLOTS: u32 = 2;

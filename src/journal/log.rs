@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::base::{Block, ClusterId, Index};
-use crate::journal::frame::{Entry, Frame, HEADS_MAX, Kind};
-use crate::journal::layout::{Params, Place, STATE_SLOTS, Segment, pages};
-use crate::journal::parcel::Base;
-use crate::journal::superblock::Super;
-use crate::journal::{Batch, BatchHead};
-use crate::ports::File;
+use quorate_base::ports::File;
+use quorate_base::{Block, ClusterId, Index};
+
+use crate::frame::{Entry, Frame, HEADS_MAX, Kind};
+use crate::layout::{Params, Place, STATE_SLOTS, Segment, pages};
+use crate::parcel::Base;
+use crate::superblock::Super;
+use crate::{Batch, BatchHead};
 
 /// What this node knows of a log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +43,7 @@ impl Slot {
 
 /// A slot and its place. The place is `None` if only a watermark shows that there was a batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Held {
+pub struct Held {
     pub slot: Slot,
     pub place: Option<Place>,
 }
@@ -73,28 +74,28 @@ pub enum NoPlace {
 
 #[derive(Debug)]
 pub struct Log {
-    pub(crate) params: Params,
+    pub params: Params,
     /// The superblock as it is on disk. `Store` replaces it when a newer generation is durable.
-    pub(crate) sup: Super,
+    pub sup: Super,
     /// The point before the first held batch.
-    pub(crate) start: Base,
-    pub(crate) held: VecDeque<Held>,
+    pub start: Base,
+    pub held: VecDeque<Held>,
     /// Sorted by their first index.
-    pub(crate) segments: VecDeque<Segment>,
-    pub(crate) free: VecDeque<u32>,
+    pub segments: VecDeque<Segment>,
+    pub free: VecDeque<u32>,
     /// The number of segment files made so far.
-    pub(crate) files: u32,
-    pub(crate) next_sequence: u64,
+    pub files: u32,
+    pub next_sequence: u64,
     /// The sequence number of the first segment above the base when the log was opened.
-    pub(crate) first_sequence: u64,
+    pub first_sequence: u64,
     /// The newest heads, which the next frames repeat.
-    pub(crate) recent: VecDeque<Entry>,
+    pub recent: VecDeque<Entry>,
     /// Every batch up to here is on stable media, without gaps or damage. `Store` advances it.
-    pub(crate) durable: Index,
+    pub durable: Index,
     /// The watermark that recovery found: a damaged batch at or below it was once durable.
-    pub(crate) floor: Index,
+    pub floor: Index,
     /// Every batch up to here is known to be committed. `Store` advances it.
-    pub(crate) commit: Index,
+    pub commit: Index,
 }
 
 impl Log {
@@ -143,11 +144,11 @@ impl Log {
         self.held(index)?.place
     }
 
-    pub(crate) fn held(&self, index: Index) -> Option<&Held> {
+    pub fn held(&self, index: Index) -> Option<&Held> {
         self.held.get(index.0.checked_sub(self.first().0)? as usize)
     }
 
-    pub(crate) fn held_mut(&mut self, index: Index) -> Option<&mut Held> {
+    pub fn held_mut(&mut self, index: Index) -> Option<&mut Held> {
         let nth = index.0.checked_sub(self.first().0)? as usize;
         self.held.get_mut(nth)
     }
@@ -161,46 +162,46 @@ impl Log {
         &self.sup
     }
 
-    pub(crate) fn set_super(&mut self, sup: Super) {
+    pub fn set_super(&mut self, sup: Super) {
         self.sup = sup;
     }
 
-    pub(crate) fn set_present(&mut self, index: Index) {
+    pub fn set_present(&mut self, index: Index) {
         if let Some(held) = self.held_mut(index) {
             held.slot.state = SlotState::Present;
         }
     }
 
     /// Marks a batch as damaged that was intact and can no longer be read.
-    pub(crate) fn set_unknown(&mut self, index: Index) {
+    pub fn set_unknown(&mut self, index: Index) {
         if let Some(held) = self.held_mut(index) {
             held.slot.state = SlotState::Unknown { torn: false };
         }
     }
 
     /// The head of a present batch, with the file and page of its body.
-    pub(crate) fn lies(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
+    pub fn lies(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
         self.lay(index).filter(|_| self.slot(index).is_some_and(Slot::is_present))
     }
 
     /// The same, whether or not the batch can be read there.
-    pub(crate) fn lay(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
+    pub fn lay(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
         let held = self.held(index)?;
         let (head, place) = (held.slot.head?, held.place?);
         Some((head, place.file, place.page))
     }
 
-    pub(crate) fn has_segment(&self) -> bool {
+    pub fn has_segment(&self) -> bool {
         !self.segments.is_empty()
     }
 
     /// The number of the next segment file to make.
-    pub(crate) fn next_file(&self) -> u32 {
+    pub fn next_file(&self) -> u32 {
         self.files
     }
 
     /// Adds the segment file that was just made to the free ones.
-    pub(crate) fn add_file(&mut self) {
+    pub fn add_file(&mut self) {
         self.free.push_back(self.files);
         self.files += 1;
     }
@@ -282,7 +283,7 @@ impl Log {
         let frame = Frame { slot, ..self.frame(Kind::State, self.last(), nth) };
         Write {
             file: File::Segment(frame.file),
-            offset: u64::from(slot) * crate::base::PAGE as u64,
+            offset: u64::from(slot) * quorate_base::PAGE as u64,
             block: frame.encode(&self.recent),
         }
     }
@@ -362,7 +363,7 @@ impl Log {
     }
 
     /// Encodes the frame of a held batch again, with the heads before it, back to the first unknown one.
-    pub(crate) fn frame_again(&self, index: Index) -> Write {
+    pub fn frame_again(&self, index: Index) -> Write {
         let place =
             self.held(index).and_then(|held| held.place).expect("only batches with a place have frames");
         let nth = self.segment_of(place.file).expect("a place lies in a segment in use");
@@ -387,7 +388,7 @@ impl Log {
     }
 
     /// Recomputes the newest heads after the log's end has changed.
-    pub(crate) fn recall(&mut self) {
+    pub fn recall(&mut self) {
         self.recent = self.heads_up_to(self.last());
     }
 
@@ -467,7 +468,7 @@ impl Log {
     }
 
     /// Frees segment files without a held batch.
-    pub(crate) fn release(&mut self) {
+    pub fn release(&mut self) {
         let used: BTreeSet<u32> = self.held.iter().filter_map(|held| Some(held.place?.file)).collect();
         let free = &mut self.free;
         self.segments.retain(|segment| {

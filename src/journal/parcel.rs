@@ -1,8 +1,9 @@
 //! The messages between the order stage and the store.
 
-use crate::base::{Block, BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
-use crate::journal::{Batch, BatchHead};
-use crate::ports::DiskFault;
+use quorate_base::ports::DiskFault;
+use quorate_base::{Block, BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
+
+use crate::{Batch, BatchHead};
 
 /// Requests from order to store.
 #[derive(Clone, Debug)]

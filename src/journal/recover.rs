@@ -16,15 +16,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, MemberId, NodeId, PAGE};
-use crate::journal::layout::{Params, Place, STATE_SLOTS, Segment, pages};
-use crate::journal::log::{Held, Log, Slot, SlotState};
-use crate::journal::parcel::{Base, Marks};
-use crate::journal::scan::{self, FileSeen, Testimony, Window, Word};
-use crate::journal::superblock::{self, FILE_BYTES, Super};
-use crate::journal::{BATCH_MAX, Batch, BatchHead, OpenError, flag, snapshot};
-use crate::ports::{DiskFault, File, Media};
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, MemberId, NodeId, PAGE};
+
+use crate::layout::{Params, Place, STATE_SLOTS, Segment, pages};
+use crate::log::{Held, Log, Slot, SlotState};
+use crate::parcel::{Base, Marks};
+use crate::scan::{self, FileSeen, Testimony, Window, Word};
+use crate::superblock::{self, FILE_BYTES, Super};
+use crate::{BATCH_MAX, Batch, BatchHead, OpenError, flag, snapshot};
 
 /// An opened directory: what this node knows before it sends any message.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Plans how a data directory shares out its bytes before any are written: between the log and snapshots, which also limits the
 //! state. Pure functions: a bound in, sizes out.
 
-use crate::journal::layout::Params;
+use crate::layout::Params;
 
 /// Superblock, lock file, directory entries, and the file system's overhead for each file.
 const OVERHEAD: u64 = 2 << 20;

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::base::planted::{self, Bug};
-use crate::base::{BlockMut, Build, Chain, Index, PAGE};
-use crate::journal::frame::{self, BadFrame, Frame, HEADS_MAX, Kind};
-use crate::journal::layout::{Params, Place, STATE_SLOTS};
-use crate::journal::superblock::Super;
-use crate::journal::{BatchHead, OpenError};
-use crate::ports::{File, Media};
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{File, Media};
+use quorate_base::{BlockMut, Build, Chain, Index, PAGE};
+
+use crate::frame::{self, BadFrame, Frame, HEADS_MAX, Kind};
+use crate::layout::{Params, Place, STATE_SLOTS};
+use crate::superblock::Super;
+use crate::{BatchHead, OpenError};
 
 /// Read-ahead for sequential access.
 const AHEAD: usize = 1 << 20;

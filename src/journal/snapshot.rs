@@ -6,9 +6,10 @@
 //! The trailer is written last, after everything before it has been read back and verified. So a file with an intact trailer
 //! was complete once; a file without one was never finished.
 
-use crate::base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
-use crate::journal::parcel::Base;
-use crate::ports::{DiskFault, File, Media};
+use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
+
+use crate::parcel::Base;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// Version 2 added the build that wrote the file.

@@ -5,15 +5,16 @@
 //! generation can be read. Writing both copies at once would save a flush, but with a torn pair and one rotten copy of the other
 //! pair it would be impossible to tell which generation is the newest.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{File, Media};
+use quorate_base::{
     Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership,
     NodeId, PAGE, sum,
 };
-use crate::journal::OpenError;
-use crate::journal::layout::Params;
-use crate::journal::parcel::{Base, Marks};
-use crate::ports::{File, Media};
+
+use crate::OpenError;
+use crate::layout::Params;
+use crate::parcel::{Base, Marks};
 
 /// Bytes of a copy: enough for 16 members with keys and addresses of 255 bytes, and a plan of 12 steps.
 pub const COPY: usize = 2 * PAGE;
@@ -181,7 +182,7 @@ impl Super {
                     index: Index(u64_at(120)),
                     epoch: Epoch(u64_at(128)),
                     chain: Chain(u128_at(144)),
-                    ticks: crate::base::Nanos(u64_at(136)),
+                    ticks: quorate_base::Nanos(u64_at(136)),
                 },
                 config,
                 config_at: Index(u64_at(160)),
@@ -308,16 +309,17 @@ fn first_bad(copies: &Copies) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{Fingerprint, MEMBERS_MAX, Member, Plan, Role, STEPS_MAX, Step};
+
     use super::*;
-    use crate::base::{Fingerprint, MEMBERS_MAX, Member, Plan, Role, STEPS_MAX, Step};
-    use crate::journal::Params;
-    use crate::journal::test_disk::TestDisk;
+    use crate::Params;
+    use crate::test_disk::TestDisk;
 
     fn disk() -> TestDisk {
         let mut disk = TestDisk::default();
         let config = Membership::of_voters(3);
         let me = MemberId { id: NodeId(2), incarnation: Incarnation(2) };
-        crate::journal::format(&mut disk, ClusterId(5), me, config, BootCount(0), &Params::tiny()).unwrap();
+        crate::format(&mut disk, ClusterId(5), me, config, BootCount(0), &Params::tiny()).unwrap();
         disk
     }
 

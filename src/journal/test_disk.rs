@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Block, BlockMut, PAGE, Rng};
-use crate::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_base::{Block, BlockMut, PAGE, Rng};
 
 const SECTOR: usize = 512;
 

@@ -8,8 +8,9 @@
 
 use std::net::SocketAddr;
 
-use crate::base::{Nanos, sum};
-use crate::observe::Seldom;
+use quorate_base::{Nanos, sum};
+
+use crate::Seldom;
 
 /// The target of these lines, for filters on the log.
 pub const TARGET: &str = "audit";

@@ -1,7 +1,8 @@
 //! Histograms with fixed bounds, as tools for other systems expect them.
 
-use crate::base::Nanos;
-use crate::observe::Counter;
+use quorate_base::Nanos;
+
+use crate::Counter;
 
 /// Counts durations up to each bound and above the previous one. One thread records, any thread may read.
 #[derive(Debug)]

@@ -35,16 +35,16 @@ macro_rules! counters {
         $(#[$doc])*
         #[derive(Debug, Default)]
         pub struct $name {
-            $(#[doc = $help] pub $field: $crate::observe::Counter,)*
+            $(#[doc = $help] pub $field: $crate::Counter,)*
         }
 
         impl $name {
             /// All counters, in the order of their declaration.
-            pub fn all(&self) -> impl Iterator<Item = $crate::observe::Number> {
-                [$($crate::observe::Number {
+            pub fn all(&self) -> impl Iterator<Item = $crate::Number> {
+                [$($crate::Number {
                     name: stringify!($field),
                     help: $help.trim_ascii(),
-                    kind: $crate::observe::Kind::$kind,
+                    kind: $crate::Kind::$kind,
                     value: self.$field.read(),
                 },)*].into_iter()
             }

@@ -3,8 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use hdrhistogram::Histogram;
-
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// How far the readers' copy may lag: a small part of a second, which is the interval of the dashboard.
 const PUBLISH_EVERY: Nanos = Nanos(100_000_000);

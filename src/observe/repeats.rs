@@ -1,6 +1,6 @@
 //! Limits log lines about events that anybody can cause repeatedly: one line a minute for each kind and source.
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 const PAUSE: Nanos = Nanos(60_000_000_000);
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// For this long after a line, further ones like it are only counted.
 const SPAN: Nanos = Nanos(60_000_000_000);

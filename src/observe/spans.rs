@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use crate::base::Nanos;
-use crate::observe::{Latency, Published};
+use quorate_base::Nanos;
+
+use crate::{Latency, Published};
 
 /// The most operations followed at a time; further ones are not measured.
 const OPEN_MAX: usize = 4096;

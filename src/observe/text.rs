@@ -6,7 +6,7 @@ use std::fmt::{Display, Write};
 
 use hdrhistogram::Histogram;
 
-use crate::observe::{Buckets, Kind, Number, Published};
+use crate::{Buckets, Kind, Number, Published};
 
 /// Metrics as text. Samples of one name are grouped, in whatever order they are added.
 #[derive(Default)]
@@ -144,9 +144,10 @@ fn sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value: impl 
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Nanos;
+
     use super::*;
-    use crate::base::Nanos;
-    use crate::observe::Latency;
+    use crate::Latency;
 
     #[test]
     fn the_text_is_what_prometheus_reads() {

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::{Epoch, Index, Nanos, NodeId};
+use quorate_base::{Epoch, Index, Nanos, NodeId};
 
 /// The most batches followed at a time.
 const OPEN_MAX: usize = 256;

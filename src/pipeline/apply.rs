@@ -8,21 +8,22 @@ pub mod reads;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{BootCount, Epoch, Index, Nanos, NodeId, Origin};
-use crate::journal::parcel::Base;
-use crate::journal::{Batch, flag};
-use crate::pipeline::lane::{self, Rx, Tx};
-use crate::pipeline::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Reads, Standing};
-use crate::pipeline::reads_after::ReadsAfter;
-use crate::pipeline::snapshots::{Loading, Saving};
-use crate::ports::Turn;
-use crate::realms::kv::ops::Alarm;
-use crate::realms::machine::{Applied, Machine};
-use crate::realms::{Effects, Stamp};
-use crate::state::{Command, Envelope};
 use images::Replay;
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::Turn;
+use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin};
+use quorate_journal::parcel::Base;
+use quorate_journal::{Batch, flag};
+use quorate_realms::kv::ops::Alarm;
+use quorate_realms::machine::{Applied, Machine};
+use quorate_realms::{Effects, Stamp};
+use quorate_state::{Command, Envelope};
 use reads::Answering;
+
+use crate::lane::{self, Rx, Tx};
+use crate::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Reads, Standing};
+use crate::reads_after::ReadsAfter;
+use crate::snapshots::{Loading, Saving};
 
 /// Commands applied in one turn: half a millisecond of small writes.
 pub const COMMANDS_PER_TURN: usize = 1024;
@@ -178,11 +179,10 @@ impl Apply {
     }
 
     /// Applies a command that is in no batch, so that this state differs from the others'.
-    #[cfg(test)]
     pub fn tamper(&mut self) {
-        use crate::realms::register;
+        use quorate_realms::register;
         let envelope = Envelope {
-            realm: crate::state::RealmId::Register as u8,
+            realm: quorate_state::RealmId::Register as u8,
             kind: register::WRITE,
             ..Envelope::default()
         };
@@ -528,7 +528,7 @@ impl Apply {
         }
     }
 
-    pub(in crate::pipeline) fn tell_level(&mut self) {
+    pub(crate) fn tell_level(&mut self) {
         let level = self.machine.core().level();
         if std::mem::replace(&mut self.level, level) != level {
             self.tell(ApplyOut::Level(level));

@@ -13,20 +13,19 @@ mod roster;
 
 use std::sync::Arc;
 
-use crate::base::{ConnId, Nanos, Origin};
-use crate::doors::{Answer, Bounds, Doors, Level, NAMES, NOBODY, Outcome, Who};
-use crate::observe::{Latency, Published};
-use crate::pipeline::lane::{self, Rx, Tx};
-use crate::pipeline::parcel::{Answers, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
-use crate::ports::{Net, NetEvent, Turn};
-use crate::state::RealmId;
-
+use connections::Connections;
 pub use counters::Counters;
 pub use doors::Accepted;
 pub use limits::Limits;
+use quorate_base::ports::{Net, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos, Origin};
+use quorate_doors::{Answer, Bounds, Doors, Level, NAMES, NOBODY, Outcome, Who};
+use quorate_observe::{Latency, Published};
+use quorate_state::RealmId;
 pub use roster::{Cost, Errand, Listed, Roster, Row};
 
-use connections::Connections;
+use crate::lane::{self, Rx, Tx};
+use crate::parcel::{Answers, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
 
 /// The lanes of one edge. Apply sends outcomes, answers and changes on one lane, so an event never comes after
 /// the data that it announces.
@@ -428,7 +427,7 @@ impl Edge {
             if self.lanes.to_apply.room() == 0 {
                 return;
             }
-            self.lanes.to_apply.send(pending.local.take(self.lane));
+            self.lanes.to_apply.send(take_reads(&mut pending.local, self.lane));
         }
         if pending.count > 0 {
             if self.lanes.to_order.room() == 0 {
@@ -459,7 +458,7 @@ impl Edge {
             if self.lanes.to_order.room() == 0 {
                 return;
             }
-            self.lanes.to_order.send(EdgeIn::Reads(pending.linear.take(self.lane)));
+            self.lanes.to_order.send(EdgeIn::Reads(take_reads(&mut pending.linear, self.lane)));
         }
         self.held_back = false;
     }
@@ -470,16 +469,14 @@ fn begin<T>(items: &[(T, u32)], at: usize) -> usize {
     at.checked_sub(1).map_or(0, |before| items[before].1 as usize)
 }
 
-impl crate::doors::Queries {
-    /// Takes the turn's queries. Reserves as much room for those of the next turn.
-    fn take(&mut self, lane: u8) -> Reads {
-        let items = Vec::with_capacity(self.items.len());
-        let bytes = Vec::with_capacity(self.bytes.len());
-        Reads {
-            lane,
-            items: std::mem::replace(&mut self.items, items),
-            queries: std::mem::replace(&mut self.bytes, bytes),
-        }
+/// Takes the turn's queries. Reserves as much room for those of the next turn.
+fn take_reads(queries: &mut quorate_doors::Queries, lane: u8) -> Reads {
+    let items = Vec::with_capacity(queries.items.len());
+    let bytes = Vec::with_capacity(queries.bytes.len());
+    Reads {
+        lane,
+        items: std::mem::replace(&mut queries.items, items),
+        queries: std::mem::replace(&mut queries.bytes, bytes),
     }
 }
 

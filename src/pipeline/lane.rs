@@ -8,8 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crossbeam::queue::ArrayQueue;
-
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// How soon a sender retries after a lane was full: the receiver may run on another thread, and does not notify the sender when
 /// it takes a parcel.
@@ -136,10 +135,11 @@ impl<T> Rx<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::thread::Thread;
     use std::time::{Duration, Instant};
+
+    use super::*;
 
     struct Count(AtomicU32);
 

@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
-use crate::base::{Index, MemberId, Nanos};
-use crate::journal::{OpenError, Opened, flag};
-use crate::pipeline::apply::{Apply, ApplyLanes};
-use crate::pipeline::edge::{self, Edge};
-use crate::pipeline::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, silent};
-use crate::pipeline::layout::Stage;
-use crate::pipeline::order::{EdgeLanes, Order, OrderLanes, OrderLimits};
-use crate::pipeline::parcel::{Answer, Ask};
-use crate::pipeline::peer::{DirKey, Peers, Roll};
-use crate::pipeline::snapshot_files::{self, SnapshotFiles};
-use crate::pipeline::stages::{Rests, Stages};
-use crate::pipeline::store::Store;
-use crate::ports::Media;
-use crate::realms::machine::{Machine, NEWEST};
-use crate::replica::{Found, Options, Replica, Standing, Timing};
+use quorate_base::ports::Media;
+use quorate_base::{Index, MemberId, Nanos};
+use quorate_journal::{OpenError, Opened, flag};
+use quorate_realms::machine::{Machine, NEWEST};
+use quorate_replica::{Found, Options, Replica, Standing, Timing};
+
+use crate::apply::{Apply, ApplyLanes};
+use crate::edge::{self, Edge};
+use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, silent};
+use crate::layout::Stage;
+use crate::order::{EdgeLanes, Order, OrderLanes, OrderLimits};
+use crate::parcel::{Answer, Ask};
+use crate::peer::{DirKey, Peers, Roll};
+use crate::snapshot_files::{self, SnapshotFiles};
+use crate::stages::{Rests, Stages};
+use crate::store::Store;
 
 /// All stages of a node except the edges.
 pub struct Core {
@@ -61,7 +62,7 @@ impl Default for Tuning {
             owed_bytes: 64 << 20,
             cache_bytes: 16 << 20,
             kv_compacts: Some(u64::MAX),
-            read_visits: crate::pipeline::apply::reads::VISITS,
+            read_visits: crate::apply::reads::VISITS,
             reap_every: Nanos::from_millis(60_000),
             digest_every: 1024,
             seed: 0,

@@ -1,18 +1,17 @@
 //! What travels on the lanes between stages. A parcel is one turn's work of its sender.
 
-use crate::base::{
+use quorate_base::{
     Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
     Verdict,
 };
-use crate::journal::Batch;
-use crate::journal::parcel::{Base, Ease, StoreIn};
-use crate::observe::{Trace, Wanted};
-
-pub use crate::doors::{ReadItem, Standing};
-pub use crate::realms::Member;
-use crate::realms::catalog;
-use crate::realms::kv::Picture;
-use crate::realms::tree;
+pub use quorate_doors::{ReadItem, Standing};
+use quorate_journal::Batch;
+use quorate_journal::parcel::{Base, Ease, StoreIn};
+use quorate_observe::{Trace, Wanted};
+pub use quorate_realms::Member;
+use quorate_realms::catalog;
+use quorate_realms::kv::Picture;
+use quorate_realms::tree;
 
 /// Edge to order: commands stamped by one edge lane, ready for the log.
 #[derive(Debug, Default)]
@@ -170,7 +169,7 @@ pub enum Ask {
     Traces(Wanted),
     Transfer(Option<NodeId>),
     /// Change the members, step by step; answered when the last step is committed. An empty list cancels the current plan.
-    Members(Vec<crate::base::Step>),
+    Members(Vec<quorate_base::Step>),
     Snapshot,
 }
 
@@ -236,12 +235,12 @@ pub struct Status {
     /// Bytes of batches in memory that this disk has not written yet, and how long the first of them has waited.
     pub owes: u64,
     pub disk_lag: Nanos,
-    pub counts: crate::replica::Counts,
+    pub counts: quorate_replica::Counts,
 }
 
 impl Status {
     /// All members but this one.
-    pub fn others(&self) -> Vec<crate::base::Member> {
+    pub fn others(&self) -> Vec<quorate_base::Member> {
         self.config.members().iter().filter(|member| member.id != self.node).cloned().collect()
     }
 }

@@ -23,21 +23,22 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use crate::base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
-use crate::observe::{Audit, Repeats};
-use crate::pipeline::lane::{self, Rx, Tx};
-use crate::pipeline::peer::inlet::{Inlet, calls};
-use crate::pipeline::peer::link::{Link, LinkState};
-use crate::pipeline::strangers::Strangers;
-use crate::ports::{Ended, Names, Net, NetEvent, Turn};
-use crate::replica::{Hello, Msg, Standing};
 pub use counters::PeerCounters;
 pub use dir_key::DirKey;
 pub use proof::Proofs;
 pub use questions::{Asked, DOUBT, Desk, Question, take_answer};
+use quorate_base::ports::{Ended, Names, Net, NetEvent, Turn};
+use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
+use quorate_observe::{Audit, Repeats};
+use quorate_replica::{Hello, Msg, Standing};
 pub use roll::Roll;
 pub use secrets::Secrets;
 use trips::Trips;
+
+use crate::lane::{self, Rx, Tx};
+use crate::peer::inlet::{Inlet, calls};
+use crate::peer::link::{Link, LinkState};
+use crate::strangers::Strangers;
 
 /// Order to peer.
 #[derive(Debug)]
@@ -215,7 +216,7 @@ impl Peers {
             _ => true,
         };
         match event {
-            NetEvent::Accepted { conn, at: crate::ports::Listener::PEERS, by, from } => {
+            NetEvent::Accepted { conn, at: quorate_base::ports::Listener::PEERS, by, from } => {
                 let address = Some(from.ip());
                 self.inlets.insert(*conn, Inlet { by: by.clone(), address, ..Inlet::default() });
                 if let Some(oldest) = self.strangers.come(now, *conn) {

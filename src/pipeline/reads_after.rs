@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::pipeline::parcel::{ReadItem, Reads};
+use crate::parcel::{ReadItem, Reads};
 
 /// The waiting reads of one edge lane.
 #[derive(Debug, Default)]

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::base::Nanos;
-use crate::doors::{Seen, Servers};
-use crate::pipeline::apply::Apply;
-use crate::pipeline::edge::Edge;
-use crate::pipeline::order::Order;
-use crate::pipeline::peer::Peers;
-use crate::pipeline::stages::{Rests, Stages};
-use crate::pipeline::station::{Ports, Station};
-use crate::pipeline::store::Store;
-use crate::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::Nanos;
+use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_doors::{Seen, Servers};
+
+use crate::apply::Apply;
+use crate::edge::Edge;
+use crate::order::Order;
+use crate::peer::Peers;
+use crate::stages::{Rests, Stages};
+use crate::station::{Ports, Station};
+use crate::store::Store;
 
 /// How long a loop that is told to stop waits for work in progress.
 const FAREWELL: Nanos = Nanos(1_000_000_000);

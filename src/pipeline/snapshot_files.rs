@@ -3,12 +3,12 @@
 //! Only the beginning and the end of each file are read here. Loading a file shows whether it is intact, and if it is not, the
 //! next one is tried. So each file is read in full only once, and none is removed before a state is loaded.
 
-use crate::base::{BlockMut, Build, ClusterId, Index, PAGE};
-use crate::journal::parcel::Base;
-use crate::journal::snapshot::{self, BadSnapshot, Sealed};
-use crate::journal::{Log, OpenError};
-use crate::ports::{File, Media};
-use crate::state::snapshot as state;
+use quorate_base::ports::{File, Media};
+use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
+use quorate_journal::parcel::Base;
+use quorate_journal::snapshot::{self, BadSnapshot, Sealed};
+use quorate_journal::{Log, OpenError};
+use quorate_state::snapshot as state;
 
 /// The snapshots to load from, and the files to keep until that is done.
 #[derive(Debug, Default)]

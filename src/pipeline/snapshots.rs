@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Block, Index, Nanos};
-use crate::journal::parcel::{Base, Ease, StoreIn};
-use crate::journal::snapshot;
-use crate::realms::machine::Machine;
-use crate::state::snapshot::{Damaged, Loader, Slice, View};
+use quorate_base::{Block, Index, Nanos};
+use quorate_journal::parcel::{Base, Ease, StoreIn};
+use quorate_journal::snapshot;
+use quorate_realms::machine::Machine;
+use quorate_state::snapshot::{Damaged, Loader, Slice, View};
 
 /// Records visited in one turn.
 pub const VISITS: usize = 1000;
@@ -211,8 +211,9 @@ fn complaint(index: Index, why: &dyn std::fmt::Display) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_state::table::Table;
+
     use super::*;
-    use crate::state::table::Table;
 
     /// Milliseconds until the snapshot is written, if the log loses `log` thousandths of its room each millisecond and the disk
     /// is fast.

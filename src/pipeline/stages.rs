@@ -1,15 +1,16 @@
 //! The stages that share a loop, and the order in which they run. With few cores all stages share one loop; with more cores
 //! `layout` gives some of them loops of their own, which are connected by lanes with bells.
 
-use crate::base::Nanos;
-use crate::pipeline::apply::Apply;
-use crate::pipeline::edge::Edge;
-use crate::pipeline::layout::Stage;
-use crate::pipeline::order::Order;
-use crate::pipeline::peer::Peers;
-use crate::pipeline::station::Ports;
-use crate::pipeline::store::Store;
-use crate::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::Nanos;
+use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+
+use crate::apply::Apply;
+use crate::edge::Edge;
+use crate::layout::Stage;
+use crate::order::Order;
+use crate::peer::Peers;
+use crate::station::Ports;
+use crate::store::Store;
 
 /// What each stage returned from its last turn. Until its deadline a stage is skipped, unless it has new input: a turn with
 /// nothing to do costs microseconds of cache misses, and a single write takes four rounds of each node's loop.

@@ -3,8 +3,8 @@
 //! `drive` runs a station on a ring, `sim` on a heap of virtual events; neither knows which stages it contains. The calls always
 //! come in this order: every event that has arrived, then `turn` until it asks for no more, then sleep.
 
-use crate::base::Nanos;
-use crate::ports::{Disk, DiskEvent, Net, NetEvent, Turn};
+use quorate_base::Nanos;
+use quorate_base::ports::{Disk, DiskEvent, Net, NetEvent, Turn};
 
 /// What a loop provides to its station.
 pub trait Ports: Net + Disk {

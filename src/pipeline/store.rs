@@ -8,24 +8,26 @@
 mod marks;
 mod ops;
 mod reads;
+pub mod rig;
 mod snapshots;
 mod space;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Nanos};
-use crate::journal::parcel::{StoreIn, StoreOut};
-use crate::journal::{Batch, Log, NoPlace};
-use crate::pipeline::lane::{self, Rx, Tx};
-use crate::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use marks::{Restart, Supers};
 use ops::{Op, Ops};
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
+use quorate_base::{Epoch, Index, Nanos};
+use quorate_journal::parcel::{StoreIn, StoreOut};
+use quorate_journal::{Batch, Log, NoPlace};
 use reads::Fetch;
 use snapshots::Snapshots;
 use space::Space;
+
+use crate::lane::{self, Rx, Tx};
 
 /// The most answers that are held while order's lane is full; then no more input is taken.
 const OUT_MAX: usize = 64;

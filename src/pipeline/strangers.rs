@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::{ConnId, Nanos};
+use quorate_base::{ConnId, Nanos};
 
 const PLACES: usize = 64;
 

@@ -1,7 +1,7 @@
 //! What is known of the file system under the data directory: written by the drive every few seconds, read by the order stage and
 //! the admin door.
 
-use crate::observe::Counter;
+use quorate_observe::Counter;
 
 #[derive(Debug)]
 pub struct Volume {

@@ -12,12 +12,14 @@
 
 use std::ops::Bound;
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::{BootCount, Nanos, NodeId, Origin};
+pub use quorate_protocol::Open;
+use quorate_state::timers::ById;
+use quorate_state::{Command, Table, Timers};
+
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
-use crate::base::planted::{self, Bug};
-use crate::base::{BootCount, Nanos, NodeId, Origin};
-use crate::state::timers::ById;
-use crate::state::{Command, Table, Timers};
 
 /// Kinds of commands. Clients may express `OPEN` and `CLOSE` only.
 pub const CONFIG: u8 = 1;
@@ -62,13 +64,6 @@ mod tag {
     pub const NEXT: u8 = b'n';
     pub const ORIGIN: u8 = b'o';
     pub const SESSION: u8 = b's';
-}
-
-/// What a client asks of a new session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Open {
-    pub window: u16,
-    pub ttl_ms: u32,
 }
 
 /// Whether a command may be applied.
@@ -172,21 +167,6 @@ impl<'a> Announced<'a> {
             bytes = rest;
             Some(Announced { node: NodeId(node), text })
         })
-    }
-}
-
-impl Open {
-    pub fn encode(&self) -> [u8; 8] {
-        let mut bytes = [0; 8];
-        bytes[0..2].copy_from_slice(&self.window.to_le_bytes());
-        bytes[4..8].copy_from_slice(&self.ttl_ms.to_le_bytes());
-        bytes
-    }
-
-    pub fn decode(bytes: &[u8]) -> Option<Open> {
-        let bytes: &[u8; 8] = bytes.try_into().ok()?;
-        let window = u16::from_le_bytes([bytes[0], bytes[1]]);
-        Some(Open { window, ttl_ms: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]) })
     }
 }
 

@@ -2,6 +2,13 @@
 
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::sum::hash128;
+use quorate_base::{Index, Nanos};
+use quorate_state::snapshot::{Loaded, Part, TRAIL, View};
+use quorate_state::table::{KEYS_AHEAD, Table};
+use quorate_state::{Command, Envelope, RealmId};
+
 use super::catalog::{self, Catalog};
 use super::core::{Admission, Core, Request};
 use super::kv::{self, Kv, Picture};
@@ -9,12 +16,6 @@ use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::{self, V2};
 use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, reply};
-use crate::base::planted::{self, Bug};
-use crate::base::sum::hash128;
-use crate::base::{Index, Nanos};
-use crate::state::snapshot::{Loaded, Part, TRAIL, View};
-use crate::state::table::{KEYS_AHEAD, Table};
-use crate::state::{Command, Envelope, RealmId};
 
 /// The newest feature level that this build knows. One is added whenever a command, or the state that it leaves, changes.
 pub const FEATURE: u16 = 2;

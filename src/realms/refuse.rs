@@ -2,8 +2,9 @@
 //! state. A stub takes their place: the same envelope, which says so, and no payload. So sequences stay gapless, all
 //! replicas refuse alike, and no door needs to know more than how to tell its client.
 
+use quorate_state::{Command, Envelope, RealmId};
+
 use super::{catalog, kv, register, tree, v2};
-use crate::state::{Command, Envelope, RealmId};
 
 /// How many answers a refusal of this command takes; 0 if it adds no data, and is never refused for want of room.
 fn answers(command: &Command<'_>) -> u32 {
@@ -42,10 +43,10 @@ pub fn stubs(commands: &[u8], level: u16) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::realms::kv::ops::{Delete, Grant, Node, Op, Put, Step, Txn, WRITE, Write};
-    use crate::realms::machine::{Applied, Machine};
-    use crate::realms::reply::{Reply, Status};
-    use crate::realms::{Effects, Stamp};
+    use crate::kv::ops::{Delete, Grant, Node, Op, Put, Step, Txn, WRITE, Write};
+    use crate::machine::{Applied, Machine};
+    use crate::reply::{Reply, Status};
+    use crate::{Effects, Stamp};
 
     fn put(key: &[u8]) -> Op {
         Op::Put(Put { key: key.to_vec(), value: vec![1; 40], ..Put::default() })
@@ -53,7 +54,7 @@ mod tests {
 
     fn write(ops: Vec<Op>, sequence: u64) -> Vec<u8> {
         let mut out = Vec::new();
-        let origin = crate::base::Origin(1);
+        let origin = quorate_base::Origin(1);
         let envelope =
             Envelope { realm: RealmId::Kv as u8, kind: WRITE, origin, sequence, ..Envelope::default() };
         envelope.write(&Write { ops }.encode(), &mut out);

@@ -3,11 +3,12 @@
 //! Every reply tells what the register held before, so that a history of replies can be judged; every change has
 //! a revision of its own. A session's latest request is remembered with its reply: a resend gets that again.
 
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::realms::machine::FEATURE_OF_TESTS;
-use crate::realms::{Broken, Effects, Flow, Mark, Realm, Stamp};
-use crate::state::{Command, Envelope, Table};
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::{Command, Envelope, Table};
+
+use crate::machine::FEATURE_OF_TESTS;
+use crate::{Broken, Effects, Flow, Mark, Realm, Stamp};
 
 pub const WRITE: u8 = 1;
 pub const SWAP: u8 = 2;
@@ -233,8 +234,9 @@ impl Realm for Registers {
 
 #[cfg(test)]
 mod tests {
+    use quorate_state::RealmId;
+
     use super::*;
-    use crate::state::RealmId;
 
     fn run(realm: &mut Registers, session: u64, request: u64, kind: u8, payload: &[u8]) -> Reply {
         let envelope =

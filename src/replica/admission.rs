@@ -6,10 +6,11 @@
 //! Therefore candidates, and leaders that begin to send their log, show the newest configuration in their log. A removed
 //! member has only an older one, and is shown the newer one.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
+
+use crate::Msg;
+use crate::core::{Effect, Replica};
 
 /// An election raises the epoch by one, so no series of elections explains a larger leap.
 const EPOCH_LEAP: u64 = 1 << 32;

@@ -1,7 +1,8 @@
 //! Encodes numbers and lists of a message as little-endian bytes, and decodes them.
 
-use crate::base::{Epoch, Index};
-use crate::replica::LastEntry;
+use quorate_base::{Epoch, Index};
+
+use crate::LastEntry;
 
 pub struct Writer<'a>(pub &'a mut Vec<u8>);
 

@@ -2,22 +2,23 @@
 
 use std::collections::VecDeque;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{BootCount, Epoch, Fingerprint, Incarnation, Index, Member, MemberId, Nanos, NodeId, Rng};
-use crate::journal::parcel::{Base, Marks, StoreIn};
-use crate::journal::{Batch, Builder};
-use crate::replica::admission::{ConfigPoint, Unheard};
-use crate::replica::counts::Counts;
-use crate::replica::election::Ballot;
-use crate::replica::impasse::Impasse;
-use crate::replica::incarnations::Incarnations;
-use crate::replica::install::Install;
-use crate::replica::leader::LeaderState;
-use crate::replica::lease::Heard;
-use crate::replica::log::Log;
-use crate::replica::member::config_of;
-use crate::replica::peer::{Met, Peer};
-use crate::replica::{Found, Msg, Options};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{BootCount, Epoch, Fingerprint, Incarnation, Index, Member, MemberId, Nanos, NodeId, Rng};
+use quorate_journal::parcel::{Base, Marks, StoreIn};
+use quorate_journal::{Batch, Builder};
+
+use crate::admission::{ConfigPoint, Unheard};
+use crate::counts::Counts;
+use crate::election::Ballot;
+use crate::impasse::Impasse;
+use crate::incarnations::Incarnations;
+use crate::install::Install;
+use crate::leader::LeaderState;
+use crate::lease::Heard;
+use crate::log::Log;
+use crate::member::config_of;
+use crate::peer::{Met, Peer};
+use crate::{Found, Msg, Options};
 
 /// Requests to the caller, to be carried out in order.
 #[derive(Clone, Debug)]
@@ -525,7 +526,7 @@ impl Replica {
     }
 
     pub(super) fn append(&mut self, batch: Batch) {
-        let config = batch.has(crate::journal::flag::CONFIG);
+        let config = batch.has(quorate_journal::flag::CONFIG);
         self.log.push(batch.clone());
         self.out.push(Effect::Store(StoreIn::Append { epoch: self.promised, batch }));
         self.counts.configs += config as u64;

@@ -1,6 +1,6 @@
 //! Counters of events, for the simulator and the metrics.
 
-use crate::base::Epoch;
+use quorate_base::Epoch;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {

@@ -1,10 +1,11 @@
 //! What this node's disk holds of its log: how far it is durable, which slots are damaged, and how they are repaired.
 
-use crate::base::{Index, MemberId, Nanos, NodeId};
-use crate::journal::Batch;
-use crate::journal::parcel::{Marks, StoreIn};
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica};
+use quorate_base::{Index, MemberId, Nanos, NodeId};
+use quorate_journal::Batch;
+use quorate_journal::parcel::{Marks, StoreIn};
+
+use crate::Msg;
+use crate::core::{Effect, Replica};
 
 /// The most batches read from the disk for peers at a time.
 const WANTED_MAX: usize = 64;

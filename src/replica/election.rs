@@ -5,12 +5,13 @@
 //! if it held them, and never leads: it asks for promises only, to find out what was in its slots, or to prove that no
 //! node can have it.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
-use crate::journal::Batch;
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::word::{Copied, Word};
-use crate::replica::{LastEntry, Msg, Vote};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
+use quorate_journal::Batch;
+
+use crate::core::{Effect, Replica, State};
+use crate::word::{Copied, Word};
+use crate::{LastEntry, Msg, Vote};
 
 /// An election, as its candidate sees it.
 #[derive(Clone, Debug)]

@@ -1,12 +1,13 @@
 //! The follower: appends batches that continue its log, cuts those that contradict the leader's, and acknowledges what
 //! is durable.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Nanos, NodeId};
-use crate::journal::{Batch, flag};
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::msg::{Append, LogPoint};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Index, Nanos, NodeId};
+use quorate_journal::{Batch, flag};
+
+use crate::Msg;
+use crate::core::{Effect, Replica, State};
+use crate::msg::{Append, LogPoint};
 
 impl Replica {
     /// Follows the leader of `epoch`, unless this node has promised a later one. Returns false if it must not follow.

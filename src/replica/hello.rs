@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use crate::base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId, sum};
-use crate::replica::Standing;
+use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId, sum};
+
+use crate::Standing;
 
 /// The first frame on a peer link: names the caller, and the node that it wants to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

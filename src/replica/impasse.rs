@@ -3,9 +3,10 @@
 //! because of it. Several losses together can be permanent, and then an operator must know. The node keeps trying: a disk
 //! that comes back may have the lost data.
 
-use crate::base::{Member, MemberId, Nanos};
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::word::Word;
+use quorate_base::{Member, MemberId, Nanos};
+
+use crate::core::{Effect, Replica, State};
+use crate::word::Word;
 
 /// The reason why no voter can lead.
 #[derive(Clone, Debug)]

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{BootCount, Epoch, Fingerprint, Index, Member, MemberId, NodeId};
-use crate::replica::Msg;
-use crate::replica::admission::Shown;
-use crate::replica::core::{Replica, State};
+use quorate_base::{BootCount, Epoch, Fingerprint, Index, Member, MemberId, NodeId};
+
+use crate::Msg;
+use crate::admission::Shown;
+use crate::core::{Replica, State};
 
 /// The most incarnations remembered; beyond that, those that are not members are forgotten first.
 const INCARNATIONS_MAX: usize = 64;
@@ -166,7 +167,7 @@ impl Replica {
     }
 
     /// The current incarnation of a node: this node's own, or the last one heard from another node.
-    pub(super) fn heard_of(&self, id: NodeId) -> Option<crate::base::Incarnation> {
+    pub(super) fn heard_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
         if id == self.options.me {
             return Some(self.incarnation);
         }

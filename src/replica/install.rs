@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{BlockMut, Epoch, Index, Member, Membership, Nanos, NodeId};
-use crate::journal::parcel::{Base, StoreIn};
-use crate::journal::snapshot;
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica};
-use crate::replica::peer::{Mode, Peer};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{BlockMut, Epoch, Index, Member, Membership, Nanos, NodeId};
+use quorate_journal::parcel::{Base, StoreIn};
+use quorate_journal::snapshot;
+
+use crate::Msg;
+use crate::core::{Effect, Replica};
+use crate::peer::{Mode, Peer};
 
 /// Bytes of a snapshot file in a message.
 pub const PART: usize = 256 << 10;

@@ -1,8 +1,9 @@
 //! Invariants of a replica after every step, whatever the input. Debug builds assert them, and the simulator
 //! and the exhaustive tests check them.
 
-use crate::base::Index;
-use crate::replica::core::{Replica, State};
+use quorate_base::Index;
+
+use crate::core::{Replica, State};
 
 impl Replica {
     /// Describes the first invariant that does not hold.

@@ -1,8 +1,9 @@
 //! The configuration records the key of each member's data directory. So a member can prove its identity with its key, and
 //! a removed member no longer can. The leader records keys as it learns them.
 
-use crate::base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role};
-use crate::replica::core::Replica;
+use quorate_base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role};
+
+use crate::core::Replica;
 
 /// The feature level from which on keys are recorded: release 0.2.0 ignores them, and would drop them from the
 /// configuration.

@@ -2,17 +2,18 @@
 
 use std::collections::VecDeque;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
-use crate::journal::parcel::StoreIn;
-use crate::journal::{Builder, flag};
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::lease::Lease;
-use crate::replica::member::config_batch;
-use crate::replica::msg::{Append, LogPoint};
-use crate::replica::peer::{Mode, Peer};
-use crate::replica::reads::Read;
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
+use quorate_journal::parcel::StoreIn;
+use quorate_journal::{Builder, flag};
+
+use crate::Msg;
+use crate::core::{Effect, Replica, State};
+use crate::lease::Lease;
+use crate::member::config_batch;
+use crate::msg::{Append, LogPoint};
+use crate::peer::{Mode, Peer};
+use crate::reads::Read;
 
 /// The most bytes of batches in a message, unless a single batch is larger.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -61,9 +62,9 @@ pub enum Refusal {
     TooEarly,
     #[error("another membership change is under way; wait until it is committed")]
     Pending,
-    #[error("a plan takes at most {} steps; ask for fewer changes at once", crate::base::STEPS_MAX)]
+    #[error("a plan takes at most {} steps; ask for fewer changes at once", quorate_base::STEPS_MAX)]
     TooLong,
-    #[error("a cluster has at most {} members", crate::base::MEMBERS_MAX)]
+    #[error("a cluster has at most {} members", quorate_base::MEMBERS_MAX)]
     TooMany,
     #[error("members change one voter at a time, and one must remain")]
     TwoAtOnce,
@@ -477,7 +478,7 @@ impl Replica {
         &mut self,
         now: Nanos,
         place: usize,
-        batches: Vec<crate::journal::Batch>,
+        batches: Vec<quorate_journal::Batch>,
         answer: bool,
     ) {
         let State::Leader(state) = &mut self.state else { return };

@@ -15,9 +15,10 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Nanos, NodeId};
-use crate::replica::core::{Replica, State};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Nanos, NodeId};
+
+use crate::core::{Replica, State};
 
 /// The lease of one epoch.
 #[derive(Clone, Debug, Default)]

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
-use crate::journal::parcel::Base;
-use crate::journal::{Batch, BatchHead, SlotState};
-use crate::replica::LastEntry;
-use crate::replica::word::Copied;
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
+use quorate_journal::parcel::Base;
+use quorate_journal::{Batch, BatchHead, SlotState};
+
+use crate::LastEntry;
+use crate::word::Copied;
 
 /// An index above the base.
 #[derive(Clone, Debug)]
@@ -164,8 +165,8 @@ impl Log {
     pub fn note_config(&mut self, batch: &Batch) {
         // The superblock, or the offer of a snapshot, may contain a later configuration. Then that one is committed, and
         // this one outdated.
-        if batch.has(crate::journal::flag::CONFIG) && self.config_at() < batch.index() {
-            let config = crate::replica::member::config_of(batch);
+        if batch.has(quorate_journal::flag::CONFIG) && self.config_at() < batch.index() {
+            let config = crate::member::config_of(batch);
             self.configs.push((batch.index(), config));
         }
     }
@@ -330,8 +331,8 @@ impl Log {
         // If the superblock named a later configuration, that one is committed, and with it all earlier ones, which are
         // no longer needed.
         let counts = index > self.configs[0].0 && !self.configs.iter().any(|&(at, _)| at == index);
-        if batch.has(crate::journal::flag::CONFIG) && counts {
-            self.configs.push((index, crate::replica::member::config_of(batch)));
+        if batch.has(quorate_journal::flag::CONFIG) && counts {
+            self.configs.push((index, crate::member::config_of(batch)));
             self.configs.sort_by_key(|&(at, _)| at);
         }
     }
@@ -381,7 +382,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::unknown::chain_of;
+    use crate::tests::unknown::chain_of;
 
     /// On a disk of 512 MB, a thousand batches kept for lagging members filled the whole log.
     #[test]

@@ -3,11 +3,12 @@
 //! A node that has lost a batch asks for promises of a new epoch only (see `election.rs`). A voter that gives the promise
 //! accepts nothing of an older epoch any more, so its log will never contain more of what was lost than it does now.
 
-use crate::base::{Index, Member, MemberId, Nanos};
-use crate::journal::Batch;
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::election::Answer;
-use crate::replica::word::Copied;
+use quorate_base::{Index, Member, MemberId, Nanos};
+use quorate_journal::Batch;
+
+use crate::core::{Effect, Replica, State};
+use crate::election::Answer;
+use crate::word::Copied;
 
 impl Replica {
     /// A voter has sent what it holds in the lost slot, but nothing here proves that this is the lost batch. `None`: it

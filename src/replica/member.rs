@@ -1,8 +1,8 @@
 //! Changes of members: a configuration is the only command of a batch of its own.
 
-use crate::base::Membership;
-use crate::journal::{Batch, Builder};
-use crate::state::{Command, Envelope, RealmId};
+use quorate_base::Membership;
+use quorate_journal::{Batch, Builder};
+use quorate_state::{Command, Envelope, RealmId};
 
 /// The kind of a configuration command, in the core realm.
 pub const CONFIG_KIND: u8 = 1;

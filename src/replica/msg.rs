@@ -8,11 +8,12 @@
 
 use std::sync::Arc;
 
-use crate::base::{Block, Chain, Epoch, Index, MemberChange, Membership, Nanos, Origin, Verdict, sum};
-use crate::journal::parcel::Base;
-use crate::journal::{BATCH_HEAD, Batch, BatchHead};
-use crate::replica::bytes::{Reader, Writer};
-use crate::replica::word::{Copied, Word};
+use quorate_base::{Block, Chain, Epoch, Index, MemberChange, Membership, Nanos, Origin, Verdict, sum};
+use quorate_journal::parcel::Base;
+use quorate_journal::{BATCH_HEAD, Batch, BatchHead};
+
+use crate::bytes::{Reader, Writer};
+use crate::word::{Copied, Word};
 
 /// The largest frame; a longer one does not come from a quorate peer.
 pub const FRAME_MAX: usize = 8 << 20;
@@ -472,9 +473,10 @@ fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{ClusterId, NodeId, Rng};
+    use quorate_journal::Builder;
+
     use super::*;
-    use crate::base::{ClusterId, NodeId, Rng};
-    use crate::journal::Builder;
 
     fn samples() -> Vec<Msg> {
         let mut builder = Builder::default();

@@ -1,8 +1,8 @@
 //! Parameters of a replica at its start: sizes, times, and the state found on the disk.
 
-use crate::base::{ClusterId, Index, Nanos, NodeId};
-use crate::journal::parcel::Marks;
-use crate::journal::{Batch, BatchHead, SlotState};
+use quorate_base::{ClusterId, Index, Nanos, NodeId};
+use quorate_journal::parcel::Marks;
+use quorate_journal::{Batch, BatchHead, SlotState};
 
 /// Timeouts. Each wait for a leader takes a random time from `patience..2 * patience`.
 #[derive(Clone, Copy, Debug)]

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Incarnation, Index, Member, Nanos, NodeId};
-use crate::journal::Batch;
-use crate::replica::core::{Replica, State};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Incarnation, Index, Member, Nanos, NodeId};
+use quorate_journal::Batch;
+
+use crate::core::{Replica, State};
 
 /// How batches are sent to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

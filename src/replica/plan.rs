@@ -1,11 +1,12 @@
 //! Changes of several members: a plan, whose steps are part of the configuration. Each entry carries out the first step and
 //! contains the rest, so any leader can continue when the entry is committed.
 
-use crate::base::{
+use quorate_base::{
     Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step,
 };
-use crate::replica::Refusal;
-use crate::replica::core::Replica;
+
+use crate::Refusal;
+use crate::core::Replica;
 
 /// The members after a step. `heard` returns the current incarnation of a node.
 fn after(

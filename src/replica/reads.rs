@@ -1,11 +1,12 @@
 //! Linearizable reads: answered at the commit point of the time when they arrived, once it is certain that this node was the
 //! leader then.
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, Member, MemberId, Nanos};
-use crate::replica::Msg;
-use crate::replica::core::{Effect, Replica, State};
-use crate::replica::peer::Peer;
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
+
+use crate::Msg;
+use crate::core::{Effect, Replica, State};
+use crate::peer::Peer;
 
 /// How long reads wait for the quickest peers; after that, all peers are asked.
 const LATE: Nanos = Nanos(2_000_000);

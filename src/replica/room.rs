@@ -1,8 +1,9 @@
 //! The largest state that the disks can hold: each node reports its own disk's room, and the leader combines the
 //! reports.
 
-use crate::base::{Epoch, Index, Member, Nanos, NodeId};
-use crate::replica::core::Replica;
+use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
+
+use crate::core::Replica;
 
 impl Replica {
     /// Sets how many bytes of state this node's disk has room for; 0 if it has no room for new files.

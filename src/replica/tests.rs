@@ -11,10 +11,11 @@ mod reads;
 mod strangers;
 pub(super) mod unknown;
 
+use quorate_base::{ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
+use quorate_journal::parcel::{Base, Marks, StoreIn};
+use quorate_journal::{Builder, SlotState};
+
 use super::*;
-use crate::base::{ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
-use crate::journal::parcel::{Base, Marks, StoreIn};
-use crate::journal::{Builder, SlotState};
 
 struct Small {
     nodes: Vec<Replica>,
@@ -28,7 +29,7 @@ struct Small {
     slow: Nanos,
     marking: Vec<(Nanos, NodeId, Marks)>,
     /// Batches, from index 1 on, that nodes with a full cache can read back; and how often they did.
-    disk: Vec<crate::journal::Batch>,
+    disk: Vec<quorate_journal::Batch>,
     fetches: usize,
 }
 
@@ -418,7 +419,7 @@ fn a_learner_joins_and_becomes_a_voter() {
 const FIRST: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
 
 /// A node whose disk holds eight batches of epoch 1, with damage; also returns these batches intact.
-fn damaged(heads_lost: &[u64], bodies_lost: &[u64]) -> (Replica, Vec<crate::journal::Batch>) {
+fn damaged(heads_lost: &[u64], bodies_lost: &[u64]) -> (Replica, Vec<quorate_journal::Batch>) {
     let cluster = ClusterId(7);
     let mut prev = Marks::default().base.chain;
     let mut batches = Vec::new();
@@ -458,7 +459,7 @@ fn damaged(heads_lost: &[u64], bodies_lost: &[u64]) -> (Replica, Vec<crate::jour
     (node, batches)
 }
 
-fn append_from_leader(node: &mut Replica, batches: &[crate::journal::Batch]) -> Vec<Effect> {
+fn append_from_leader(node: &mut Replica, batches: &[quorate_journal::Batch]) -> Vec<Effect> {
     let first = batches[0].head();
     let prev = LogPoint { index: first.index.prev(), epoch: Epoch(1), chain: first.prev };
     let batches = batches.to_vec();
@@ -534,14 +535,14 @@ fn a_joiner_that_leads_commits() {
     world.node(leader).propose_config(now, 0, &five).unwrap();
     world.run(300);
     // A second node with the same log from its first batch on, and without the founding configuration.
-    let batches: Vec<crate::journal::Batch> = {
+    let batches: Vec<quorate_journal::Batch> = {
         let node = world.node(leader);
         (1..=node.last().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect()
     };
     let found = Found {
         marks: Marks { promised: Epoch(1), incarnation: Incarnation(4), ..Marks::default() },
         heads: batches.iter().map(|batch| (Some(*batch.head()), SlotState::Present)).collect(),
-        configs: batches.iter().filter(|batch| batch.has(crate::journal::flag::CONFIG)).cloned().collect(),
+        configs: batches.iter().filter(|batch| batch.has(quorate_journal::flag::CONFIG)).cloned().collect(),
         debris: vec![],
         stateless: false,
     };

@@ -1,15 +1,16 @@
 //! Read access to a replica for other modules.
 
-use crate::base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
-use crate::journal::Batch;
-use crate::replica::LastEntry;
-use crate::replica::core::{Replica, State};
-use crate::replica::log::Log;
-use crate::replica::peer::Peer;
+use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
+use quorate_journal::Batch;
+
+use crate::LastEntry;
+use crate::core::{Replica, State};
+use crate::log::Log;
+use crate::peer::Peer;
 
 impl Replica {
     #[cfg(test)]
-    pub fn options(&self) -> crate::replica::Options {
+    pub fn options(&self) -> crate::Options {
         self.options.clone()
     }
 
@@ -27,7 +28,7 @@ impl Replica {
         self.options.me
     }
 
-    pub fn cluster(&self) -> crate::base::ClusterId {
+    pub fn cluster(&self) -> quorate_base::ClusterId {
         self.options.cluster
     }
 

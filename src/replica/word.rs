@@ -1,7 +1,8 @@
 //! What a voter says of its log when it is asked for its vote.
 
-use crate::base::Index;
-use crate::replica::LastEntry;
+use quorate_base::Index;
+
+use crate::LastEntry;
 
 /// The state of the log of a voter that has promised an epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

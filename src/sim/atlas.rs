@@ -5,9 +5,9 @@
 //! rest of each majority, and a cluster that loses it, or does not heal, has a bug. Damage may fall on all nodes
 //! in disjoint regions at once, which is the harder case. Worlds that break this rule do so by name.
 
-use crate::base::{Index, NodeId, PAGE};
-use crate::journal::{BATCH_MAX, BatchHead, COPIES, COPY, Frame, Kind};
-use crate::ports::File;
+use quorate_base::ports::File;
+use quorate_base::{Index, NodeId, PAGE};
+use quorate_journal::{BATCH_MAX, BatchHead, COPIES, COPY, Frame, Kind};
 
 #[derive(Clone, Debug)]
 pub struct Atlas {

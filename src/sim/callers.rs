@@ -14,18 +14,6 @@ mod wishes;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use crate::base::{ConnId, Nanos, NodeId, Rng};
-use crate::ports::Net;
-use crate::realms::catalog::STATE;
-use crate::realms::kv::ops::{Query, Range};
-use crate::realms::tree::acl::{OwnIds, Scheme};
-use crate::realms::tree::ops::op;
-use crate::realms::tree::read::Query as TreeQuery;
-use crate::sim::faults::Swarm;
-use crate::sim::net::{CONSULS, ETCDS, KEEPERS, NetNews, address, caller as machine};
-use crate::sim::phases::Phase;
-use crate::sim::world::{Event, World};
-use crate::state::RealmId;
 use caller::{Caller, Common};
 use consul::Consul;
 use consul::host::Host;
@@ -35,7 +23,20 @@ use consul::watcher::Watcher;
 use etcd::Etcd;
 use judge::{Verdict, short};
 use keeper::Keeper;
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Nanos, NodeId, Rng};
+use quorate_realms::catalog::STATE;
+use quorate_realms::kv::ops::{Query, Range};
+use quorate_realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::ops::op;
+use quorate_realms::tree::read::Query as TreeQuery;
+use quorate_state::RealmId;
 use wishes::Taste;
+
+use crate::faults::Swarm;
+use crate::net::{CONSULS, ETCDS, KEEPERS, NetNews, address, caller as machine};
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
 /// How long a client waits for an answer before it turns to another server.
 pub const PATIENCE: Nanos = Nanos(1_500_000_000);
@@ -136,7 +137,7 @@ impl Callers {
 
     pub fn new(rng: &mut Rng, swarm: &Swarm) -> Callers {
         let largest =
-            swarm.params.batch_max().min(crate::doors::native::wire::BODY_MAX as usize + 512) - 1024;
+            swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
         let taste = Taste {
             bulk: if rng.chance(0.7) { 0 } else { (largest as u64 / 100).min(600) },
             largest,
@@ -183,7 +184,7 @@ impl Callers {
         self.list.keys().copied()
     }
 
-    pub fn close(&self, sum: &mut crate::sim::tally::Tally) {
+    pub fn close(&self, sum: &mut crate::tally::Tally) {
         let (tally, judge) = (self.common.tally, &self.common.judge);
         sum.caller_replies = tally.replies;
         sum.caller_events = tally.events;

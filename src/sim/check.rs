@@ -343,8 +343,9 @@ fn changes(op: &Operation, reply: Reply) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Rng;
+
     use super::*;
-    use crate::base::Rng;
 
     /// Runs operations against one true register set; answers are right, overlaps are drawn.
     fn good(seed: u64, count: usize) -> Vec<Operation> {

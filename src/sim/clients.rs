@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::{BootCount, Nanos, NodeId, Origin, Rng};
-use crate::sim::check::{Ask, Operation, Reply};
+use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
+
+use crate::check::{Ask, Operation, Reply};
 
 /// What a client wants put into a node.
 #[derive(Clone, Copy, Debug)]

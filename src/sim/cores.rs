@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::base::{Nanos, Rng};
-use crate::pipeline::edge::Edge;
-use crate::pipeline::lane::{Bell, silent};
-use crate::pipeline::layout::{Pin, Stage, layout};
-use crate::pipeline::node::{Core, Spot};
-use crate::pipeline::station::Ports;
-use crate::ports::Turn;
+use quorate_base::ports::Turn;
+use quorate_base::{Nanos, Rng};
+use quorate_pipeline::edge::Edge;
+use quorate_pipeline::lane::{Bell, silent};
+use quorate_pipeline::layout::{Pin, Stage, layout};
+use quorate_pipeline::node::{Core, Spot};
+use quorate_pipeline::station::Ports;
 
 /// How often the kernel lets a thread wait that has something to do.
 const LATE: f64 = 0.3;

@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::base::{Block, BlockMut, Epoch, Index, Nanos, PAGE, Rng};
-use crate::journal::{Batch, BatchHead};
-use crate::ports::{Disk, DiskEvent, DiskFault, File};
-use crate::sim::atlas::Atlas;
-use crate::sim::notes::Notes;
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
+use quorate_base::{Block, BlockMut, Epoch, Index, Nanos, PAGE, Rng};
+use quorate_journal::{Batch, BatchHead};
+
+use crate::atlas::Atlas;
+use crate::notes::Notes;
 
 /// What a disk writes or loses as one piece.
 pub const SECTOR: usize = 512;

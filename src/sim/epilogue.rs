@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::{Index, MemberId, Nanos, NodeId, Role};
-use crate::journal::{self, BatchHead, Expect, flag};
-use crate::ports::File;
-use crate::replica::Replica;
-use crate::sim::disk::Copy;
-use crate::sim::machine::{CLUSTER, Machine};
-use crate::sim::phases::Phase;
-use crate::sim::world::{Event, World};
+use quorate_base::ports::File;
+use quorate_base::{Index, MemberId, Nanos, NodeId, Role};
+use quorate_journal::{self as journal, BatchHead, Expect, flag};
+use quorate_replica::Replica;
+
+use crate::disk::Copy;
+use crate::machine::{CLUSTER, Machine};
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
 /// An old copy that nobody refuses in this time is taken for the disk itself.
 const NOTICE_MAX: Nanos = Nanos(5_000_000_000);
@@ -157,7 +158,7 @@ impl World {
             self.epilogue.back = None;
             self.kill(node, true);
             self.oracles.forget(node);
-            self.format(node, crate::base::Membership::default());
+            self.format(node, quorate_base::Membership::default());
             self.start_after(node, Nanos::from_millis(50));
             self.agenda.push_back((node, Some(Role::Learner)));
             self.agenda.push_back((node, Some(Role::Voter)));

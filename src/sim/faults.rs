@@ -3,10 +3,11 @@
 //! A world that has every fault at once hides those that need calm around them, so each seed takes some and leaves
 //! the rest (swarm testing).
 
-use crate::base::{NodeId, Rng};
-use crate::journal::Params;
-use crate::sim::disk::Habits;
-use crate::sim::net::Weather;
+use quorate_base::{NodeId, Rng};
+use quorate_journal::Params;
+
+use crate::disk::Habits;
+use crate::net::Weather;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident,)*) => {
@@ -156,7 +157,7 @@ impl Swarm {
     fn crowd(mut self, rng: &mut Rng) -> Swarm {
         if rng.chance(0.1) {
             self.params.segments_max = rng.between(6, 16) as u32;
-            let log = self.params.log_bytes() + crate::journal::superblock::FILE_BYTES;
+            let log = self.params.log_bytes() + quorate_journal::superblock::FILE_BYTES;
             self.habits.capacity = Some(log + (rng.between(2, 40) << 12));
         }
         self

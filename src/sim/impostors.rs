@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::{ConnId, Incarnation, MemberId, NodeId};
-use crate::pipeline::lane::{Rx, Tx, lane};
-use crate::pipeline::peer::{Asked, DOUBT, Desk, DirKey, Proofs, Question, Secrets, take_answer};
-use crate::ports::Net;
-use crate::replica::Hello;
-use crate::sim::net::{NetNews, stranger};
-use crate::sim::world::World;
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Incarnation, MemberId, NodeId};
+use quorate_pipeline::lane::{Rx, Tx, lane};
+use quorate_pipeline::peer::{Asked, DOUBT, Desk, DirKey, Proofs, Question, Secrets, take_answer};
+use quorate_replica::Hello;
+
+use crate::net::{NetNews, stranger};
+use crate::world::World;
 
 /// A conversation that a stranger has begun.
 pub struct Talk {

@@ -1,15 +1,16 @@
 //! Carrying out faults, and taking them back.
 
-use crate::base::{Incarnation, Membership, Nanos, NodeId, PAGE, Role, Step};
-use crate::pipeline::layout::Stage;
-use crate::pipeline::parcel::Ask;
-use crate::ports::File;
-use crate::replica::Replica;
-use crate::sim::faults::Fault;
-use crate::sim::net::address;
-use crate::sim::phases::Phase;
-use crate::sim::schemes::Blow;
-use crate::sim::world::{Event, World};
+use quorate_base::ports::File;
+use quorate_base::{Incarnation, Membership, Nanos, NodeId, PAGE, Role, Step};
+use quorate_pipeline::layout::Stage;
+use quorate_pipeline::parcel::Ask;
+use quorate_replica::Replica;
+
+use crate::faults::Fault;
+use crate::net::address;
+use crate::phases::Phase;
+use crate::schemes::Blow;
+use crate::world::{Event, World};
 
 /// The end of a fault that lasts.
 #[derive(Debug)]

@@ -1,10 +1,11 @@
 //! How processes begin and end: a directory is opened or refuses, a process dies alone or with its machine.
 
-use crate::base::{Nanos, NodeId};
-use crate::journal::OpenError;
-use crate::realms::machine::{FEATURE, FEATURE_OF_TESTS};
-use crate::sim::phases::Phase;
-use crate::sim::world::{Event, World};
+use quorate_base::{Nanos, NodeId};
+use quorate_journal::OpenError;
+use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
+
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
 impl World {
     pub fn start_after(&mut self, node: NodeId, after: Nanos) {

@@ -11,11 +11,11 @@ mod datagrams;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use crate::base::{ConnId, Nanos, NodeId, Rng};
-use crate::ports::{Datagrams, Ended, Listener, Net};
 pub use addresses::{
     CONSULS, ETCDS, KEEPERS, address, as_caller, as_guest, as_stranger, caller, guest, node_at, stranger,
 };
+use quorate_base::ports::{Datagrams, Ended, Listener, Net};
+use quorate_base::{ConnId, Nanos, NodeId, Rng};
 
 /// How the links behave. All chances are per buffer sent.
 #[derive(Clone, Debug)]

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Chain, Epoch, Incarnation, Index, Member, MemberId, PAGE};
-use crate::journal::{BatchHead, Frame, Kind, Super};
-use crate::ports::File;
+use quorate_base::ports::File;
+use quorate_base::{Chain, Epoch, Incarnation, Index, Member, MemberId, PAGE};
+use quorate_journal::{BatchHead, Frame, Kind, Super};
 
 #[derive(Clone, Debug, Default)]
 pub struct Notes {

@@ -5,13 +5,14 @@ mod ballots;
 
 use std::collections::BTreeMap;
 
-use crate::base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, sum};
-use crate::journal::snapshot::Trailer;
-use crate::journal::{Batch, Log};
-use crate::ports::File;
-use crate::replica::{LastEntry, Replica};
-use crate::sim::disk::VirtualDisk;
 use ballots::Ballots;
+use quorate_base::ports::File;
+use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, sum};
+use quorate_journal::snapshot::Trailer;
+use quorate_journal::{Batch, Log};
+use quorate_replica::{LastEntry, Replica};
+
+use crate::disk::VirtualDisk;
 
 /// What is remembered of one node, over all its lives.
 #[derive(Clone, Debug, Default)]

@@ -1,7 +1,8 @@
 //! The phases of a run: when each begins, how long it may last, and what must be true before the next.
 
-use crate::base::Nanos;
-use crate::sim::world::World;
+use quorate_base::Nanos;
+
+use crate::world::World;
 
 /// Answered operations that a run must come to.
 pub const GOAL: u64 = 500;

@@ -3,12 +3,13 @@
 
 use std::cell::RefCell;
 
-use crate::base::{Nanos, NodeId};
-use crate::doors::probe::{Event as Word, Place, Probe, Reach, Step};
-use crate::sim::callers::{HOST_PORT, PATIENCE};
-use crate::sim::net::as_caller;
-use crate::sim::phases::Phase;
-use crate::sim::world::{Event, World};
+use quorate_base::{Nanos, NodeId};
+use quorate_doors::probe::{Event as Word, Place, Probe, Reach, Step};
+
+use crate::callers::{HOST_PORT, PATIENCE};
+use crate::net::as_caller;
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
 thread_local! {
     /// Begun by the node whose turn it is.

@@ -1,8 +1,9 @@
 //! One seed from start to end, and what it came to.
 
-use crate::base::planted::Bug;
-use crate::sim::tally::Tally;
-use crate::sim::world::World;
+use quorate_base::planted::Bug;
+
+use crate::tally::Tally;
+use crate::world::World;
 
 /// Which worlds the seeds are of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

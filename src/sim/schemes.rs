@@ -1,13 +1,14 @@
 //! Faults aimed at a moment: they do harm only there, and chance alone would hardly ever bring them there.
 
-use crate::base::{Epoch, Index, Nanos, NodeId, PAGE};
-use crate::pipeline::parcel::Ask;
-use crate::ports::File;
-use crate::replica::Replica;
-use crate::sim::atlas::Region;
-use crate::sim::faults::Swarm;
-use crate::sim::inject::Undo;
-use crate::sim::world::{Event, World};
+use quorate_base::ports::File;
+use quorate_base::{Epoch, Index, Nanos, NodeId, PAGE};
+use quorate_pipeline::parcel::Ask;
+use quorate_replica::Replica;
+
+use crate::atlas::Region;
+use crate::faults::Swarm;
+use crate::inject::Undo;
+use crate::world::{Event, World};
 
 /// Something that a node has just done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -307,7 +308,7 @@ impl World {
         if self.leader() != Some(leader) {
             return;
         }
-        let runs = |m: &&crate::sim::machine::Machine| m.process.is_some() && m.id != leader && m.id != other;
+        let runs = |m: &&crate::machine::Machine| m.process.is_some() && m.id != leader && m.id != other;
         let rest: Vec<NodeId> = self.machines.iter().filter(runs).map(|m| m.id).collect();
         for node in rest {
             self.tally.crashes += 1;

@@ -1,11 +1,12 @@
 //! What clients ask of nodes, and what nodes answer them.
 
-use crate::base::{Nanos, NodeId};
-use crate::pipeline::parcel::EdgeOut;
-use crate::realms::register::Reply;
-use crate::sim::clients::Ticket;
-use crate::sim::phases::{GOAL, Phase};
-use crate::sim::world::{Event, World};
+use quorate_base::{Nanos, NodeId};
+use quorate_pipeline::parcel::EdgeOut;
+use quorate_realms::register::Reply;
+
+use crate::clients::Ticket;
+use crate::phases::{GOAL, Phase};
+use crate::world::{Event, World};
 
 impl World {
     /// What the node tells its edges.

@@ -19,12 +19,12 @@ mod visitor;
 
 use std::collections::BTreeMap;
 
-use crate::base::{Nanos, Origin, Rng};
-use crate::realms::machine::{Applied, Machine};
-use crate::realms::tree::ops::kind;
-use crate::realms::{Effects, Stamp};
-use crate::state::{Command, Envelope, RealmId};
 use node::Node;
+use quorate_base::{Nanos, Origin, Rng};
+use quorate_realms::machine::{Applied, Machine};
+use quorate_realms::tree::ops::kind;
+use quorate_realms::{Effects, Stamp};
+use quorate_state::{Command, Envelope, RealmId};
 use visitor::Visitor;
 
 const NODES: usize = 3;
@@ -255,7 +255,7 @@ impl World {
     /// Into the log, and into the state at its end.
     fn decide(&mut self, origin: Origin, first: u64, commands: Vec<u8>) {
         let stamp = Stamp {
-            index: crate::base::Index(self.log.len() as u64 + 1),
+            index: quorate_base::Index(self.log.len() as u64 + 1),
             wall_ms: 1_700_000_000_000 + self.now.as_millis(),
             ticks: self.now,
             ..Stamp::default()

@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
 
-use crate::base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, sum};
-use crate::journal::parcel::{Marks, StoreIn};
-use crate::journal::{Batch, Builder, SlotState, flag};
-use crate::replica::{Effect, Found, Msg, Options, Replica, Timing};
+use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, sum};
+use quorate_journal::parcel::{Marks, StoreIn};
+use quorate_journal::{Batch, Builder, SlotState, flag};
+use quorate_replica::{Effect, Found, Msg, Options, Replica, Timing};
 
 /// How often each thing may happen along one path.
 #[derive(Clone, Copy, Debug)]
@@ -270,7 +270,7 @@ impl Small {
                 let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
                 // Under the name that its disk has now.
                 let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
-                let config = config.with(crate::base::Member { role, incarnation, ..other });
+                let config = config.with(quorate_base::Member { role, incarnation, ..other });
                 let member = &mut self.members[node];
                 let _ = member.replica.propose_config(member.now, 0, &config);
                 self.carry_out(node)

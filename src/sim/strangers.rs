@@ -8,20 +8,21 @@
 
 use std::sync::Arc;
 
-use crate::base::{
+use quorate_base::ports::Net;
+use quorate_base::{
     BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Origin,
     Rng, Role,
 };
-use crate::journal::parcel::Base;
-use crate::ports::Net;
-use crate::replica::{Append, Copied, Hello, LastEntry, LogPoint, Msg, Standing, Vote, Word};
-use crate::sim::faults::{Fault, Swarm};
-use crate::sim::impostors::Talks;
-use crate::sim::machine::CLUSTER;
-use crate::sim::net::{NetNews, address, stranger};
-use crate::sim::phases::Phase;
-use crate::sim::schemes::Blow;
-use crate::sim::world::{Event, World};
+use quorate_journal::parcel::Base;
+use quorate_replica::{Append, Copied, Hello, LastEntry, LogPoint, Msg, Standing, Vote, Word};
+
+use crate::faults::{Fault, Swarm};
+use crate::impostors::Talks;
+use crate::machine::CLUSTER;
+use crate::net::{NetNews, address, stranger};
+use crate::phases::Phase;
+use crate::schemes::Blow;
+use crate::world::{Event, World};
 
 const COUNT: usize = 3;
 /// No run of elections comes to this epoch: who has promised it was told by a stranger.

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use crate::journal::Report;
-use crate::pipeline::node::Core;
-use crate::sim::run::Scheme;
+use quorate_journal::Report;
+use quorate_pipeline::node::Core;
+
+use crate::run::Scheme;
 
 macro_rules! tally {
     ($($(#[$doc:meta])* $field:ident,)*) => {

@@ -2,16 +2,17 @@
 
 mod snapshots;
 
-use crate::base::{Index, MemberChange, Membership, Nanos, NodeId, Rng, Verdict};
-use crate::journal::{self, Expect};
-use crate::pipeline::parcel::EdgeIn;
-use crate::ports::File;
-use crate::sim::disk::Habits;
-use crate::sim::faults::{Fault, Swarm};
-use crate::sim::machine::CLUSTER;
-use crate::sim::net::{self, Weather};
-use crate::sim::run::{Scheme, run};
-use crate::sim::world::World;
+use quorate_base::ports::File;
+use quorate_base::{Index, MemberChange, Membership, Nanos, NodeId, Rng, Verdict};
+use quorate_journal::{self as journal, Expect};
+use quorate_pipeline::parcel::EdgeIn;
+
+use crate::disk::Habits;
+use crate::faults::{Fault, Swarm};
+use crate::machine::CLUSTER;
+use crate::net::{self, Weather};
+use crate::run::{Scheme, run};
+use crate::world::World;
 
 /// Three voters, and nothing that disturbs them.
 fn calm(seed: u64) -> World {

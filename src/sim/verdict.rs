@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Index, Nanos, NodeId};
-use crate::journal::parcel::Marks;
-use crate::journal::snapshot::{Checked, Trailer};
-use crate::journal::{self, Expect, Slot};
-use crate::ports::File;
-use crate::realms::machine::FEATURE;
-use crate::replica::Replica;
-use crate::sim::check::{self, Refusal};
-use crate::sim::machine::CLUSTER;
-use crate::sim::world::World;
+use quorate_base::ports::File;
+use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::parcel::Marks;
+use quorate_journal::snapshot::{Checked, Trailer};
+use quorate_journal::{self as journal, Expect, Slot};
+use quorate_realms::machine::FEATURE;
+use quorate_replica::Replica;
+
+use crate::check::{self, Refusal};
+use crate::machine::CLUSTER;
+use crate::world::World;
 
 impl World {
     pub(super) fn replicas(&self) -> impl Iterator<Item = (NodeId, Index, &Replica)> {
@@ -144,7 +145,7 @@ impl World {
             let now = self.now;
             let disk = &mut self.machine(node).disk;
             disk.now = now;
-            let look = |disk: &mut crate::sim::disk::VirtualDisk| {
+            let look = |disk: &mut crate::disk::VirtualDisk| {
                 let found = journal::examine(disk, &params, expect)
                     .map_err(|why| format!("17: node {node}: {why}"))?;
                 let slots = found.log.slots().copied().collect();

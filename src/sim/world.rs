@@ -7,29 +7,28 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use crate::base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
-use crate::journal;
-use crate::realms::machine::{FEATURE, FEATURE_OF_TESTS};
-use crate::sim::atlas::Atlas;
-use crate::sim::callers::Callers;
-use crate::sim::clients::{Clients, Manners};
-use crate::sim::disk::VirtualDisk;
-use crate::sim::epilogue::Epilogue;
-use crate::sim::faults::Swarm;
-use crate::sim::inject::Undo;
-use crate::sim::machine::{CLUSTER, Clock, Machine, News, VirtualPorts};
-use crate::sim::net::{
-    NetNews, NetWork, VirtualNet, address, as_caller, as_guest, as_stranger, caller, guest,
-};
-use crate::sim::oracles::Oracles;
-use crate::sim::phases::Phase;
-use crate::sim::probes::Knock;
-use crate::sim::run::Scheme;
-use crate::sim::schemes::{Blow, Trap};
-use crate::sim::sessions::guests::Guests;
-use crate::sim::strangers::{ABSURD, Strangers};
-use crate::sim::tally::Tally;
-use crate::sim::verdict::describe;
+use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
+use quorate_journal as journal;
+use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
+
+use crate::atlas::Atlas;
+use crate::callers::Callers;
+use crate::clients::{Clients, Manners};
+use crate::disk::VirtualDisk;
+use crate::epilogue::Epilogue;
+use crate::faults::Swarm;
+use crate::inject::Undo;
+use crate::machine::{CLUSTER, Clock, Machine, News, VirtualPorts};
+use crate::net::{NetNews, NetWork, VirtualNet, address, as_caller, as_guest, as_stranger, caller, guest};
+use crate::oracles::Oracles;
+use crate::phases::Phase;
+use crate::probes::Knock;
+use crate::run::Scheme;
+use crate::schemes::{Blow, Trap};
+use crate::sessions::guests::Guests;
+use crate::strangers::{ABSURD, Strangers};
+use crate::tally::Tally;
+use crate::verdict::describe;
 
 /// Turns in a row after which a node asked for another at once: more is a loop that never sleeps.
 const SPINS_MAX: u32 = 20_000;

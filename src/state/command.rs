@@ -3,7 +3,7 @@
 //! The envelope is written once, by the edge lane that received the request. A client can choose the payload and, within
 //! the limits of its door, the kind; never the realm, principal, origin or an internal kind.
 
-use crate::base::Origin;
+use quorate_base::Origin;
 
 /// Bytes of a full envelope; the payload follows, then zeros up to the next multiple of 16.
 pub const ENVELOPE: usize = 48;

@@ -15,9 +15,10 @@
 //! ```
 //! The closing chunk lists every table with its count and digest, which the loader checks.
 
+use quorate_base::{Block, BlockMut, Index, PAGE, sum};
+
 use super::table::{Builder, Frozen, OutOfOrder, Table};
 use super::trail::{self, FrozenTrail, Trail};
-use crate::base::{Block, BlockMut, Index, PAGE, sum};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;

@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
 
 /// A map by id. It is sorted, because nothing here may depend on the seed of a hash function.
 pub type ById<T> = BTreeMap<u64, T>;

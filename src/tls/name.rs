@@ -1,6 +1,6 @@
 //! A certificate's subject in the notation of RFC 2253, as ZooKeeper's x509 scheme uses it.
 
-use crate::base::der::take;
+use quorate_base::der::take;
 
 /// Attributes with a name. All others are written as their OID and the bytes of the value.
 const NAMES: [(&[u8], &str); 9] = [

@@ -3,10 +3,10 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use quorate_base::der::take;
 use rustls::pki_types::CertificateDer;
 
 use super::name::rfc2253;
-use crate::base::der::take;
 
 /// A certificate or a list in use.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,13 +10,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_base::host_of;
+use quorate_tls::{self as tls, Socket};
+use quorate_wire::client::{Grpc, Heard};
+use quorate_wire::protobuf::{Value, fields, put_bytes};
 use ring::digest::{Context, SHA256};
 
-use crate::base::host_of;
-use crate::tls::{self, Socket};
 use crate::tools::snapshot::publish;
-use crate::wire::client::{Grpc, Heard};
-use crate::wire::protobuf::{Value, fields, put_bytes};
 
 #[derive(clap::Subcommand)]
 pub enum Export {

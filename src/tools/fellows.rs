@@ -5,12 +5,11 @@ use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::{ClusterId, Membership, NodeId, host_of};
+use quorate_drive::config::Config;
+use quorate_drive::{self as drive, Whom};
+use quorate_pipeline::peer::{Question, Roll, Secrets};
 use rustls::ClientConfig;
-
-use crate::base::{ClusterId, Membership, NodeId, host_of};
-use crate::config::Config;
-use crate::drive::{self, Whom};
-use crate::pipeline::peer::{Question, Roll, Secrets};
 
 /// The time limit for a member to answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -5,8 +5,9 @@
 
 use std::path::PathBuf;
 
-use crate::config;
-use crate::drive;
+use quorate_drive as drive;
+use quorate_drive::config;
+
 use crate::tools::{fellows, serve, zoo_cfg};
 
 #[derive(clap::Args)]

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::tls::Socket;
+use quorate_tls::Socket;
 
 /// An admin door: its address and host name, and the configuration for TLS.
 #[derive(Clone)]

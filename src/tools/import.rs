@@ -6,8 +6,8 @@ mod etcd;
 mod tests;
 mod zookeeper;
 
-use crate::base::Block;
-use crate::state::snapshot::{Slice, View};
+use quorate_base::Block;
+use quorate_state::snapshot::{Slice, View};
 
 #[derive(clap::Subcommand)]
 pub enum Import {

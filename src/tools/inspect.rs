@@ -4,10 +4,10 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::drive::{Dir, Files};
-use crate::journal::superblock::{self, BadCopy};
-use crate::journal::{Examined, Expect, OpenError, Params, Slot, SlotState, Super, examine, snapshot};
-use crate::ports::{File, Media};
+use quorate_base::ports::{File, Media};
+use quorate_drive::{Dir, Files};
+use quorate_journal::superblock::{self, BadCopy};
+use quorate_journal::{Examined, Expect, OpenError, Params, Slot, SlotState, Super, examine, snapshot};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -165,10 +165,11 @@ fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Index;
+    use quorate_journal::test_disk::TestDisk;
+    use quorate_pipeline::store::rig::{Rig, new_disk};
+
     use super::*;
-    use crate::base::Index;
-    use crate::journal::test_disk::TestDisk;
-    use crate::pipeline::store::tests::{Rig, new_disk};
 
     fn sample() -> TestDisk {
         let params = Params::tiny();

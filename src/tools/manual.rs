@@ -41,8 +41,9 @@ impl Man {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::process::{Command, Stdio};
+
+    use super::*;
 
     /// The names of all commands, each with those of its parents.
     fn names(command: &clap::Command, above: &str, into: &mut Vec<String>) {

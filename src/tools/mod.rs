@@ -16,11 +16,9 @@ mod manual;
 mod member;
 mod nodes;
 mod serve;
-mod simulate;
 mod snapshot;
 mod status;
 mod table;
-mod threads;
 mod top;
 mod trace;
 mod transfer;
@@ -83,8 +81,6 @@ enum Command {
     Transfer(transfer::Args),
     /// Save, check and restore the whole state; make regular backups.
     Snapshot(snapshot::Args),
-    /// Run virtual clusters with faults drawn from seeds, and check that they keep all guarantees.
-    Simulate(simulate::Args),
     /// Examine a node's log.
     #[command(subcommand)]
     Log(Log),
@@ -117,11 +113,9 @@ impl Cli {
 /// Lets commands that print end silently when the reader of their output has gone, as `head` does after some lines. Servers, and
 /// commands that write to programs of their own, need the error instead.
 fn end_with_the_reader(command: &Command) {
-    use Command::{Completions, Keys, Log, Member, Simulate, Status, Top, Trace};
-    let prints = matches!(
-        command,
-        Completions(_) | Keys(_) | Log(_) | Member(_) | Simulate(_) | Status(_) | Top(_) | Trace(_)
-    );
+    use Command::{Completions, Keys, Log, Member, Status, Top, Trace};
+    let prints =
+        matches!(command, Completions(_) | Keys(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_));
     if prints {
         // SAFETY: no other thread runs yet, and the default action needs no handler.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
@@ -149,7 +143,6 @@ pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
         Command::Member(args) => member::run(&args),
         Command::Transfer(args) => transfer::run(&args),
         Command::Snapshot(args) => snapshot::run(args),
-        Command::Simulate(args) => simulate::run(args),
         Command::Log(Log::Inspect(args)) => inspect::run(args),
         Command::Completions(args) => args.run(),
         Command::Man(args) => args.run(),

@@ -4,10 +4,10 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_base::host_of;
+use quorate_tls as tls;
 use serde_json::Value;
 
-use crate::base::host_of;
-use crate::tls;
 use crate::tools::http::{self, Door};
 
 #[derive(Clone, clap::Args)]

@@ -5,6 +5,11 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use quorate_base::Rights;
+use quorate_drive as drive;
+use quorate_drive::config::{self, Config};
+use quorate_observe::audit;
+use quorate_observe::lines::{self, Line};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -14,11 +19,6 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::base::Rights;
-use crate::config::{self, Config};
-use crate::drive;
-use crate::observe::audit;
-use crate::observe::lines::{self, Line};
 use crate::tools::zoo_cfg;
 
 #[derive(clap::Args)]

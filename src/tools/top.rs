@@ -122,8 +122,9 @@ fn frame(text: &str, rows: usize, columns: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn a_frame_keeps_within_the_terminal() {

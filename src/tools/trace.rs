@@ -3,9 +3,9 @@
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_base::date;
 use serde_json::Value;
 
-use crate::base::date;
 use crate::tools::http;
 use crate::tools::nodes::{Nodes, unreached};
 
@@ -115,8 +115,9 @@ fn account(batch: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn a_minute_is_of_today_unless_it_has_a_date() {

@@ -12,13 +12,14 @@ mod ensemble;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
-use crate::config::{self, Clients, Config};
-use crate::doors::native;
-use crate::doors::zk::Locals;
-use crate::realms::tree::servers::Server;
-use crate::tls;
-use crate::tools::serve;
 use ensemble::Ensemble;
+use quorate_doors::native;
+use quorate_doors::zk::Locals;
+use quorate_drive::config::{self, Clients, Config};
+use quorate_realms::tree::servers::Server;
+use quorate_tls as tls;
+
+use crate::tools::serve;
 
 /// This server manages these by itself: timing of elections, sizes of its files, purging.
 const PASSED_OVER: [&str; 16] = [
@@ -138,7 +139,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
             // The default of ZooKeeper is off.
             "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
             "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
-            "jute.maxbuffer" => zk.zk_frame = Some(number()?.clamp(1024, crate::doors::zk::FRAME_LIMIT)),
+            "jute.maxbuffer" => zk.zk_frame = Some(number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT)),
             "DigestAuthenticationProvider.superDigest" => zk.zk_super = Some(value.to_string()),
             "secureClientPort" => secure_port = Some(number()? as u16),
             "secureClientPortAddress" => secure_address = value.to_string(),

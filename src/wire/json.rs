@@ -288,31 +288,31 @@ fn write_one(kind: Kind, value: protobuf::Value<'_>) -> Value {
 #[macro_export]
 macro_rules! messages {
     ($($Name:ident $(one_of $from:literal $to:literal)? { $($number:literal $name:ident $kind:tt),* $(,)? })*) => {
-        $(pub static $Name: $crate::wire::json::Message = $crate::wire::json::Message(&[
+        $(pub static $Name: $crate::json::Message = $crate::json::Message(&[
             $($crate::messages!(@field $number $name $kind)),*
         ], $crate::messages!(@one_of $($from $to)?));)*
     };
     (@one_of) => { [0, 0] };
     (@one_of $from:literal $to:literal) => { [$from, $to] };
     (@field $number:literal $name:ident [$kind:tt]) => {
-        $crate::wire::json::Field {
+        $crate::json::Field {
             number: $number, name: stringify!($name), kind: $crate::messages!(@kind $kind), repeated: true,
         }
     };
     (@field $number:literal $name:ident $kind:tt) => {
-        $crate::wire::json::Field {
+        $crate::json::Field {
             number: $number, name: stringify!($name), kind: $crate::messages!(@kind $kind), repeated: false,
         }
     };
-    (@kind i64) => { $crate::wire::json::Kind::Signed };
-    (@kind u64) => { $crate::wire::json::Kind::Unsigned };
+    (@kind i64) => { $crate::json::Kind::Signed };
+    (@kind u64) => { $crate::json::Kind::Unsigned };
     // JSON's own numbers hold these, as they do those of enums.
-    (@kind u32) => { $crate::wire::json::Kind::Enum(&[]) };
-    (@kind bool) => { $crate::wire::json::Kind::Bool };
-    (@kind text) => { $crate::wire::json::Kind::Text };
-    (@kind bytes) => { $crate::wire::json::Kind::Bytes };
-    (@kind ($($value:ident)*)) => { $crate::wire::json::Kind::Enum(&[$(stringify!($value)),*]) };
-    (@kind $Message:ident) => { $crate::wire::json::Kind::Message(&$Message) };
+    (@kind u32) => { $crate::json::Kind::Enum(&[]) };
+    (@kind bool) => { $crate::json::Kind::Bool };
+    (@kind text) => { $crate::json::Kind::Text };
+    (@kind bytes) => { $crate::json::Kind::Bytes };
+    (@kind ($($value:ident)*)) => { $crate::json::Kind::Enum(&[$(stringify!($value)),*]) };
+    (@kind $Message:ident) => { $crate::json::Kind::Message(&$Message) };
 }
 
 #[cfg(test)]

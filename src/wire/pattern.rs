@@ -52,7 +52,6 @@ pub fn compile(text: &str) -> Compiled {
 }
 
 /// How many patterns this thread has compiled.
-#[cfg(test)]
 pub fn built() -> usize {
     PATTERNS.with_borrow(|all| all.built)
 }

@@ -1,9 +1,11 @@
 //! Backups that continue when a member dies, and the state at an earlier time.
 
-use super::*;
-use quorate::base::date;
 use std::path::PathBuf;
 use std::time::SystemTime;
+
+use quorate_base::date;
+
+use super::*;
 
 /// The names sort by age.
 fn backups(folder: &Path) -> Vec<PathBuf> {

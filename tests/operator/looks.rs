@@ -1,12 +1,13 @@
 //! `top`, which continues when the node that it asks dies, and `doctor`, whose archive contains no secret.
 
-use super::*;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
 use support::cluster::ask;
 use support::pki::Authority;
+
+use super::*;
 
 #[test]
 fn the_overview_goes_on_with_another_member() {

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use quorate::base::Rng;
-use quorate::client::{Client, Config, Error, Kv, Range, Session};
+use quorate_base::Rng;
+use quorate_client::{Client, Config, Error, Kv, Range, Session};
 
 use super::cluster::{Node, await_agreement};
 use super::within;

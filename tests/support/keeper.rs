@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use quorate::realms::tree::jute::Write as _;
+use quorate_realms::tree::jute::Write as _;
 
 /// The time-out for one answer.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ impl Keeper {
         let mut record = Vec::new();
         record.put_bytes(path.as_bytes());
         record.put_bytes(data.as_bytes());
-        record.extend_from_slice(quorate::realms::tree::acl::OPEN);
+        record.extend_from_slice(quorate_realms::tree::acl::OPEN);
         record.put_i32(0);
         self.call(1, &record).map(|(error, _)| error)
     }

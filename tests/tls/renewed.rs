@@ -1,7 +1,8 @@
 //! Certificates and revocation lists that are replaced while nodes are serving.
 
-use super::*;
 use support::cluster::signal;
+
+use super::*;
 
 impl Papers {
     /// Overwrites these files with others, one by one.

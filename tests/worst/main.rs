@@ -1,7 +1,7 @@
 //! The most expensive valid requests, of every kind and at both doors: none may hold its loop for long.
 //!
 //! Edge and apply run as on a server, one after the other, and each call is measured. `--ignored` checks their CPU time, which
-//! needs an optimized build: `cargo test --profile quick --test worst -- --ignored --nocapture`. The ordinary test runs smaller
+//! needs an optimized build: `cargo test --release --test worst -- --ignored --nocapture`. The ordinary test runs smaller
 //! versions of the same requests, and counts the turns that they take.
 
 mod native;

@@ -1,8 +1,8 @@
 //! The most expensive requests at the native door.
 
-use quorate::base::Nanos;
-use quorate::doors::native::wire::{self, Ask};
-use quorate::realms::kv::ops::{
+use quorate_base::Nanos;
+use quorate_doors::native::wire::{self, Ask};
+use quorate_realms::kv::ops::{
     Compare, Delete, Grant, History, Must, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag,
 };
 

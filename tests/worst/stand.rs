@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-use quorate::base::{BootCount, Chain, ClusterId, Epoch, Index, Nanos, NodeId, Origin};
-use quorate::doors::native::wire::{self, Ask, Hello};
-use quorate::doors::{Doors, native, zk};
-use quorate::journal::parcel::Base;
-use quorate::journal::{Builder, flag};
-use quorate::pipeline::apply::{Apply, ApplyLanes};
-use quorate::pipeline::edge::rig::{Rig, Wire, conn};
-use quorate::pipeline::edge::{Edge, Limits};
-use quorate::pipeline::lane::{Rx, Tx, lane};
-use quorate::pipeline::parcel::{ApplyIn, ApplyOut, EdgeIn, EdgeOut};
-use quorate::ports::{Ended, Listener, NetEvent};
-use quorate::realms::Machine;
+use quorate_base::ports::{Ended, Listener, NetEvent};
+use quorate_base::{BootCount, Chain, ClusterId, Epoch, Index, Nanos, NodeId, Origin};
+use quorate_doors::native::wire::{self, Ask, Hello};
+use quorate_doors::{Doors, native, zk};
+use quorate_journal::parcel::Base;
+use quorate_journal::{Builder, flag};
+use quorate_pipeline::apply::{Apply, ApplyLanes};
+use quorate_pipeline::edge::rig::{Rig, Wire, conn};
+use quorate_pipeline::edge::{Edge, Limits};
+use quorate_pipeline::lane::{Rx, Tx, lane};
+use quorate_pipeline::parcel::{ApplyIn, ApplyOut, EdgeIn, EdgeOut};
+use quorate_realms::Machine;
 
 /// The most bytes that the kernel delivers at a time.
 const RECEIVED: usize = 8 << 10;

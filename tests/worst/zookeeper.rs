@@ -1,10 +1,10 @@
 //! The most expensive requests at the ZooKeeper door.
 
-use quorate::base::Nanos;
-use quorate::doors::zk;
-use quorate::realms::tree::acl;
-use quorate::realms::tree::jute::Write as _;
-use quorate::realms::tree::ops::op;
+use quorate_base::Nanos;
+use quorate_doors::zk;
+use quorate_realms::tree::acl;
+use quorate_realms::tree::jute::Write as _;
+use quorate_realms::tree::ops::op;
 
 use crate::Case;
 use crate::stand::{Stand, Took};

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use hdrhistogram::Histogram;
-use quorate::base::{ConnId, Nanos};
-use quorate::drive;
-use quorate::pipeline::station::{Ports, Station};
-use quorate::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos};
+use quorate_drive as drive;
+use quorate_pipeline::station::{Ports, Station};
 
 use super::{HEAD, Table, whole_frames};
 

@@ -9,10 +9,10 @@ mod server;
 use std::net::{SocketAddr, TcpListener};
 
 use hdrhistogram::Histogram;
-use quorate::base::Nanos;
-use quorate::config::Runtime;
-use quorate::doors::native;
-use quorate::drive::{self, Doorbell, Setup};
+use quorate_base::Nanos;
+use quorate_doors::native;
+use quorate_drive::config::Runtime;
+use quorate_drive::{self as drive, Doorbell, Setup};
 
 /// Bytes of a frame's head.
 const HEAD: usize = 16;

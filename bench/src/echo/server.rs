@@ -1,8 +1,8 @@
 //! Sends whole frames back, with one write per connection and turn.
 
-use quorate::base::{ConnId, Nanos};
-use quorate::pipeline::station::{Ports, Station};
-use quorate::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos};
+use quorate_pipeline::station::{Ports, Station};
 
 use super::{Table, whole_frames};
 

@@ -4,17 +4,17 @@
 use std::io::{Read, Write};
 use std::sync::{Arc, OnceLock};
 
-use quorate::base::Rng;
-use quorate::doors::consul::archive::{Back, Reader};
-use quorate::doors::consul::{Config, Consul, LISTENER};
-use quorate::doors::{Doors, consul_dns};
-use quorate::pipeline::edge::rig::conn;
-use quorate::ports::{Datagrams, Ended, NetEvent};
-use quorate::realms::catalog::restore::Import;
-use quorate::wire::chunks::{Chunk, take_chunk};
-use quorate::wire::filter::{Fields, Filter, Shape};
-use quorate::wire::hcl;
-use quorate::wire::http1::{Front, HEADERS_MAX, Headers, Requests};
+use quorate_base::Rng;
+use quorate_base::ports::{Datagrams, Ended, NetEvent};
+use quorate_doors::consul::archive::{Back, Reader};
+use quorate_doors::consul::{Config, Consul, LISTENER};
+use quorate_doors::{Doors, consul_dns};
+use quorate_pipeline::edge::rig::conn;
+use quorate_realms::catalog::restore::Import;
+use quorate_wire::chunks::{Chunk, take_chunk};
+use quorate_wire::filter::{Fields, Filter, Shape};
+use quorate_wire::hcl;
+use quorate_wire::http1::{Front, HEADERS_MAX, Headers, Requests};
 use serde_json::Value;
 
 use super::world::World;

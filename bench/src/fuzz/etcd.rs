@@ -3,9 +3,9 @@
 use std::io::Read;
 use std::sync::OnceLock;
 
-use quorate::base::Rng;
-use quorate::bolt::{Database, Error};
-use quorate::wire::{hpack, json};
+use quorate_base::Rng;
+use quorate_bolt::{Database, Error};
+use quorate_wire::{hpack, json};
 
 use super::spoil;
 
@@ -45,7 +45,7 @@ pub fn headers(rng: &mut Rng) -> bool {
 /// Requests to etcd's gateway, and its responses.
 const TEXTS: &str = include_str!("captured/json.txt");
 
-quorate::messages! {
+quorate_wire::messages! {
     HEADER { 1 cluster_id u64, 2 member_id u64, 3 revision i64, 4 raft_term u64 }
     PAIR { 1 key bytes, 2 create_revision i64, 3 mod_revision i64, 4 version i64, 5 value bytes, 6 lease i64 }
     RANGE {

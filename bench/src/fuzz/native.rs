@@ -1,12 +1,10 @@
 //! The native door: frames, operations, and a session that receives them.
 
-use quorate::base::{BootCount, ConnId, Nanos, NodeId, Origin, Rng};
-use quorate::doors::native::Native;
-use quorate::doors::native::wire::{self, Ask, Front, Hello};
-use quorate::doors::{Bounds, Cx, Door, Link, PendingRequests, Stop};
-use quorate::realms::kv::ops::{
-    Compare, Delete, Must, Node, Op, Put, Query, Range, Step, Target, Txn, Write,
-};
+use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin, Rng};
+use quorate_doors::native::Native;
+use quorate_doors::native::wire::{self, Ask, Front, Hello};
+use quorate_doors::{Bounds, Cx, Door, Link, PendingRequests, Stop};
+use quorate_realms::kv::ops::{Compare, Delete, Must, Node, Op, Put, Query, Range, Step, Target, Txn, Write};
 use rkyv::rancor::Failure;
 
 use super::{number, spoil};
@@ -66,12 +64,8 @@ pub fn session(rng: &mut Rng) -> bool {
     let (mut link, conn) = (Link::default(), ConnId { slot: 0, generation: 0 });
     let mut door = Native::default();
     let mut cx = Cx::new(Nanos(1), conn, true, &mut link, &mut pending);
-    let mut session = door.open(
-        &mut cx,
-        quorate::doors::native::LISTENER,
-        "127.0.0.1:1".parse().expect("an address"),
-        None,
-    );
+    let mut session =
+        door.open(&mut cx, quorate_doors::native::LISTENER, "127.0.0.1:1".parse().expect("an address"), None);
     let (mut from, mut upto) = (0, 0);
     let whole = loop {
         upto += rng.between(1, 64).min((stream.len() - upto) as u64) as usize;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate::base::{BootCount, Index, Nanos, NodeId, Origin};
-use quorate::doors::{Bounds, Doors, Standing};
-use quorate::pipeline::edge::Limits;
-use quorate::pipeline::edge::rig::Rig;
-use quorate::pipeline::parcel::{EdgeIn, EdgeOut};
-use quorate::realms::machine::Machine;
-use quorate::realms::{Member, Stamp};
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
+use quorate_doors::{Bounds, Doors, Standing};
+use quorate_pipeline::edge::Limits;
+use quorate_pipeline::edge::rig::Rig;
+use quorate_pipeline::parcel::{EdgeIn, EdgeOut};
+use quorate_realms::machine::Machine;
+use quorate_realms::{Member, Stamp};
 
 pub fn origin() -> Origin {
     Origin::new(NodeId(1), 0, BootCount(7))

@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, OnceLock};
 
-use quorate::base::Rng;
-use quorate::doors::Doors;
-use quorate::doors::zk::{Board, Config, Zk, wire};
-use quorate::pipeline::edge::rig::conn;
-use quorate::ports::Ended;
-use quorate::realms::tree::import::{log::Log, snapshot};
+use quorate_base::Rng;
+use quorate_base::ports::Ended;
+use quorate_doors::Doors;
+use quorate_doors::zk::{Board, Config, Zk, wire};
+use quorate_pipeline::edge::rig::conn;
+use quorate_realms::tree::import::{log::Log, snapshot};
 
 use super::world::{World, origin};
 use super::{number, spoil};
@@ -44,9 +44,9 @@ pub fn session(rng: &mut Rng) -> bool {
     let config = Config { words: vec!["*".into()], ..Config::default() };
     let zk = Zk::new(origin(), Arc::new(config), board.clone());
     let mut world = World::new(Doors { zk: Some(zk), ..Doors::default() });
-    world.rig.connect(conn(0), quorate::doors::zk::PLAIN);
+    world.rig.connect(conn(0), quorate_doors::zk::PLAIN);
     world.bytes(0, &all[0]);
-    world.rig.connect(conn(1), quorate::doors::zk::PLAIN);
+    world.rig.connect(conn(1), quorate_doors::zk::PLAIN);
     let mut stream = if rng.chance(0.9) { all[0].clone() } else { Vec::new() };
     for _ in 0..rng.below(8) {
         let mut frame = rng.pick(&all[1..]).clone();
@@ -105,7 +105,7 @@ pub fn import(rng: &mut Rng) -> bool {
     }
     let Ok(Some(mut log)) = Log::open(&bytes) else { return false };
     let mut last = 0;
-    while let Ok(quorate::realms::tree::import::log::Next::Entry(_)) = log.step() {
+    while let Ok(quorate_realms::tree::import::log::Next::Entry(_)) = log.step() {
         assert!(log.offset() > last && log.offset() <= bytes.len() as u64);
         last = log.offset();
     }

@@ -1,7 +1,7 @@
 //! Connections with their output, and the frames between the nodes.
 
-use quorate::base::ConnId;
-use quorate::ports::Net;
+use quorate_base::ConnId;
+use quorate_base::ports::Net;
 
 /// A connection to a client or a node: its output, and the beginning of an incomplete frame.
 #[derive(Default)]

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use quorate::base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
-use quorate::journal::{BATCH_HEAD, Batch, Builder};
-use quorate::ports::{Disk, File};
+use quorate_base::ports::{Disk, File};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
+use quorate_journal::{BATCH_HEAD, Batch, Builder};
 
 pub const FILE: File = File::Segment(0);
 /// A power of two: frames come first, then batches.

@@ -16,10 +16,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::config::Runtime;
-use quorate::doors::native;
-use quorate::drive::{self, Dir, Doorbell, Files, Setup};
-use quorate::ports::{Listener, Media};
+use quorate_base::ports::{Listener, Media};
+use quorate_doors::native;
+use quorate_drive::config::Runtime;
+use quorate_drive::{self as drive, Dir, Doorbell, Files, Setup};
 
 const NODES: u8 = 3;
 const NATIVE: u16 = 7411;

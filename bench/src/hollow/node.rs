@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use quorate::base::{ConnId, Index, Nanos};
-use quorate::doors::native::wire::{self, Ask, BODY_MAX, Front, Welcome};
-use quorate::pipeline::station::{Ports, Station};
-use quorate::ports::{DiskEvent, NetEvent, Turn};
-use quorate::realms::kv::ops::Record;
-use quorate::realms::reply::{self, Status};
+use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::{ConnId, Index, Nanos};
+use quorate_doors::native::wire::{self, Ask, BODY_MAX, Front, Welcome};
+use quorate_pipeline::station::{Ports, Station};
+use quorate_realms::kv::ops::Record;
+use quorate_realms::reply::{self, Status};
 
 use super::LEADER;
 use super::links::{self, Links, Say};

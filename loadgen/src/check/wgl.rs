@@ -131,7 +131,7 @@ fn put_back(nodes: &mut [Node], at: usize) {
 
 #[cfg(test)]
 mod tests {
-    use quorate::base::Rng;
+    use quorate_base::Rng;
 
     use super::*;
 

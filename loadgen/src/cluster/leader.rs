@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::tls::Socket;
+use quorate_tls::Socket;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::doors::native::wire::{self, Ask, Hello, Say};
+use quorate_protocol::wire::{self, Ask, Hello, Say};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 

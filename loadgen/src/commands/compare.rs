@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use quorate::base::Rng;
+use quorate_base::Rng;
 use serde_json::{Value, json};
 
 use super::args::Compare;

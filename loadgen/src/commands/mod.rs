@@ -11,10 +11,11 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use args::Command;
+
 use crate::load::progress::Progress;
 use crate::plan::Plan;
 use crate::words::{Exit, Failure};
-use args::Command;
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
     match command {

@@ -3,6 +3,8 @@
 
 use std::collections::HashSet;
 
+use serde_json::Map;
+
 use super::leases::on_schedule;
 use super::{JobResult, Party, SESSION_MS};
 use crate::clock::{MILLI, SECOND, run_number};
@@ -11,7 +13,6 @@ use crate::load::crowd::{Ask, Crowd, Event, Talk};
 use crate::load::record::{histogram, record};
 use crate::load::run::Trouble;
 use crate::plan::Plan;
-use serde_json::Map;
 
 /// The TTL of a check. It is renewed three times as often.
 const TTL_S: u64 = 30;

@@ -2,7 +2,6 @@
 //! each service. Instances leave and return: measures how long a subscriber's list is stale, and what the heartbeats
 //! cost.
 
-use crate::words::Protocol;
 use serde_json::{Map, Value};
 
 use super::{JobResult, Meter, Party};
@@ -12,6 +11,7 @@ use crate::load::record::{histogram, record};
 use crate::load::run::Trouble;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
+use crate::words::Protocol;
 
 const INSTANCES: usize = 10;
 const TTL_MS: u32 = 10_000;

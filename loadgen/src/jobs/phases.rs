@@ -1,7 +1,6 @@
 //! The phases of zk-latencies, one after the other over the same nodes: create, set, get, delete, create ephemerals,
 //! watch them, delete them and wait until every watch has fired.
 
-use crate::words::Protocol;
 use serde_json::{Map, Value};
 
 use super::{JobResult, Meter, Party, SESSION_MS};
@@ -11,6 +10,7 @@ use crate::load::record::histogram;
 use crate::load::run::Trouble;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
+use crate::words::Protocol;
 
 /// 10,000 at full scale.
 const NODES: u64 = 1000;

@@ -10,6 +10,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use link::{FREE, Link, Slot, State};
+
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::load::book::Book;
 use crate::load::record::{CODE_HANG_UP, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
@@ -18,7 +20,6 @@ use crate::wire::access::Tls;
 use crate::wire::pipe::{Filled, Pipe};
 use crate::wire::poll::{Poll, Ready};
 use crate::wire::{Done, Driver, Ended, Op, Shape, Verdict};
-use link::{FREE, Link, Slot, State};
 
 /// The fewest slots of a connection, so that preparing the keys of a single client does not take one round trip each.
 const SLOTS_MIN: usize = 64;

@@ -1,6 +1,6 @@
 //! Sources of operations: closed loop, open loop, and lists that are sent once.
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use crate::plan::Pace;
 use crate::plan::keys::Picker;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use crate::check::history::Scribe;
 use crate::clock::{Clock, SECOND};

@@ -1,8 +1,8 @@
 //! quorate's answers, from a constant.
 
-use quorate::doors::native::wire::{self, Ask, BODY_MAX, Front, Hello, Say, Welcome};
-use quorate::realms::kv::ops::reply_flag;
-use quorate::realms::reply::{self, Status};
+use quorate_protocol::ops::reply_flag;
+use quorate_protocol::reply::{self, Status};
+use quorate_protocol::wire::{self, Ask, BODY_MAX, Front, Hello, Say, Welcome};
 
 use super::Answer;
 

@@ -1,7 +1,7 @@
 //! Chooses the next key. The same seed gives the same keys.
 
 use clap::ValueEnum;
-use quorate::base::Rng;
+use quorate_base::Rng;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -10,11 +10,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use clap::Args;
+use client::{Client, join};
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::procfs;
 use crate::plan::resolve;
-use client::{Client, join};
 
 #[derive(Args, Debug)]
 pub struct Idle {

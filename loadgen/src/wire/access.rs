@@ -96,7 +96,7 @@ impl Tls {
         servers: &[(String, SocketAddr)],
     ) -> Result<Tls, String> {
         let own = typed.tls_cert.as_deref().zip(typed.tls_key.as_deref());
-        let plain = quorate::tls::client(ca, own).map_err(|error| error.to_string())?;
+        let plain = quorate_tls::client(ca, own).map_err(|error| error.to_string())?;
         let mut config = ClientConfig::clone(&plain);
         config.alpn_protocols = match target {
             Protocol::Etcd => vec![b"h2".to_vec()],

@@ -1,8 +1,9 @@
 //! Descriptions of the protocols' error codes.
 
+use quorate_protocol::wire::Fault;
+
 use crate::wire::dns::INCOMPLETE;
 use crate::words::Protocol;
-use quorate::doors::native::wire::Fault;
 
 /// ZooKeeper's `KeeperException.Code`.
 const ZK: [(i32, &str); 24] = [

@@ -5,9 +5,10 @@ pub mod agent;
 use std::io::Write;
 use std::sync::Arc;
 
+use agent::Agent;
+
 use super::{Done, Driver, Kind, Malformed, Op, Rmw, STAMPED, Shape, Verdict, stamp_of};
 use crate::words::ReadMode;
-use agent::Agent;
 
 /// Errors of an agent that has no leader to forward a request to: none is known, it cannot be reached, it is no longer
 /// the leader.

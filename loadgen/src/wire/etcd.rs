@@ -6,13 +6,14 @@ pub mod txn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use calls::{Calls, Told};
+use txn::Seen;
+
 use super::grpc::NO_STATUS;
 use super::head::Field;
 use super::protobuf::{Value, fields, number_in, put_field, put_varint};
 use super::{Done, Driver, Kind, Malformed, Op, Rmw, Shape, Verdict, stamp_of};
 use crate::words::ReadMode;
-use calls::{Calls, Told};
-use txn::Seen;
 
 /// gRPC codes after which a write may still have happened.
 const CANCELLED: i32 = 1;

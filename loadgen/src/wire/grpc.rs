@@ -1,8 +1,8 @@
 //! Finds the status of a call in a header block without decompressing it. That works if the server was asked to keep no
 //! header table.
 
-use quorate::wire::Malformed;
-use quorate::wire::hpack::{take_int, take_raw};
+use quorate_wire::Malformed;
+use quorate_wire::hpack::{take_int, take_raw};
 
 /// No `grpc-status` came; not a gRPC code.
 pub const NO_STATUS: i32 = -1;

@@ -1,7 +1,7 @@
 //! The head of a gRPC request. Only the path differs between requests, so each field is put into the server's header
 //! table once, and then referred to by its index.
 
-use quorate::wire::hpack::put_string;
+use quorate_wire::hpack::put_string;
 
 #[derive(Clone, Copy)]
 pub enum Field {

@@ -16,7 +16,7 @@ pub mod zk;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-pub use quorate::wire::{Malformed, http2, protobuf};
+pub use quorate_wire::{Malformed, http2, protobuf};
 
 use crate::wire::access::Access;
 use crate::words::{Protocol, ReadMode, Record};

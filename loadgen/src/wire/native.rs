@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate::doors::native::wire::{self, Ask, BODY_MAX, Fault, Front, HEAD, Hello, Say, Welcome};
-use quorate::realms::kv::ops::{
+use quorate_protocol::ops::{
     Compare, Found, Must, Node, Op as KvOp, Put, Query, Range, Record, Step, Target, Txn, Write, reply_flag,
 };
-use quorate::realms::reply::{Reply, Status};
+use quorate_protocol::reply::{Reply, Status};
+use quorate_protocol::wire::{self, Ask, BODY_MAX, Fault, Front, HEAD, Hello, Say, Welcome};
 
 use super::{Done, Driver, Kind, Malformed, Op, Rmw, STAMPED, Shape, Verdict, stamp_of};
 use crate::words::ReadMode;
@@ -312,12 +312,12 @@ fn differing(one: &[u8], other: &[u8], length: usize) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
-    use crate::words::Protocol;
-    use quorate::realms::kv::ops::{ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTarget};
-    use quorate::realms::reply;
+    use quorate_protocol::ops::{ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTarget};
+    use quorate_protocol::reply;
 
     use super::*;
     use crate::wire::access::Access;
+    use crate::words::Protocol;
 
     fn driver(batch: usize, value: usize) -> Native {
         let shape = Shape {

@@ -3,9 +3,8 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use rustls::ClientConnection;
-
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
+use rustls::ClientConnection;
 
 use crate::wire::access::Tls;
 use crate::wire::dns::ANSWER_MAX;
@@ -152,7 +151,7 @@ impl Pipe {
                 Err(error) => return Err(error),
             }
         }
-        state.map_err(|error| io::Error::other(format!("TLS: {}", quorate::tls::words(&error))))?;
+        state.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::words(&error))))?;
         let before = self.to;
         loop {
             if self.input.len() - self.to < LEAST_SPACE {

@@ -4,12 +4,13 @@ pub mod session;
 
 use std::sync::Arc;
 
-use super::{Done, Driver, Kind, Malformed, Op, Rmw, Shape, Verdict, stamp_of};
-use crate::words::ReadMode;
 use session::{
     CREATE, CREATE2, GET_CHILDREN, GET_DATA, PERSISTENT, PING, Reply, SET_DATA, SYNC, Session, XID_PING,
     begin, end, i32_at, i64_at, put_acl, put_bytes, put_i32,
 };
+
+use super::{Done, Driver, Kind, Malformed, Op, Rmw, Shape, Verdict, stamp_of};
+use crate::words::ReadMode;
 
 /// The xid of the `sync` before a linearizable read: that of the read, with this bit.
 const SYNC_BIT: i32 = 1 << 30;

@@ -1,7 +1,8 @@
 //! The buckets `auth`, `authUsers` and `authRoles`.
 
+use quorate_wire::protobuf::{fields, number_in, put_bytes, put_field, put_message, put_number};
+
 use super::{Pair, number, sound};
-use crate::wire::protobuf::{fields, number_in, put_bytes, put_field, put_message, put_number};
 
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";

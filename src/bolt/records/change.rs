@@ -1,7 +1,8 @@
 //! The bucket `key`: all changes of keys that are not compacted.
 
+use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
+
 use super::sound;
-use crate::wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
 
 /// Identifies a change: all changes of a transaction have the same `main`, and count `sub` from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,9 +1,9 @@
 //! The small buckets: leases, the progress of log and compaction, alarms, members and versions.
 
+use quorate_wire::protobuf::{fields, put_number};
 use serde::{Deserialize, Serialize};
 
 use super::{Pair, Revision, number, sound, text};
-use crate::wire::protobuf::{fields, put_number};
 
 /// `leasepb.Lease`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

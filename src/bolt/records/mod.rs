@@ -42,7 +42,7 @@ pub const ALL: [&str; 10] =
 /// A key and its value in a bucket.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-type Fields<'a> = crate::wire::protobuf::Fields<'a>;
+type Fields<'a> = quorate_wire::protobuf::Fields<'a>;
 
 /// Called when `fields` was read to its end: checks that all of it was a valid message.
 fn sound(fields: &Fields<'_>, message: &str) -> Result<(), String> {

@@ -1,6 +1,7 @@
+use quorate_base::Rng;
+
 use super::format::{BRANCH_PAGE, HEADER, Header, LEAF_PAGE, META, Meta};
 use super::*;
-use crate::base::Rng;
 
 /// Reads the whole file, damaged or not. Returns the first error, if there was one.
 fn read(file: &[u8]) -> Result<(), Error> {

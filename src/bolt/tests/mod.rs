@@ -7,10 +7,11 @@ mod writing;
 use std::collections::BTreeMap;
 use std::io::Read;
 
+use quorate_base::sum;
+
 use super::format::SUM;
 use super::records::{Change, KEY, META, Meta, Pair, Revision};
 use super::*;
-use crate::base::sum;
 
 const FRESH: &[u8] = include_bytes!("../captured/fresh.db.gz");
 const ONCE: &[u8] = include_bytes!("../captured/once.db.gz");

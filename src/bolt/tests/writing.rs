@@ -1,7 +1,8 @@
+use quorate_base::Rng;
+
 use super::records::*;
 use super::tree::PAGE;
 use super::*;
-use crate::base::Rng;
 
 fn bucket(name: &str, pairs: impl Iterator<Item = Pair>) -> (String, Vec<Pair>) {
     (name.to_owned(), pairs.collect())

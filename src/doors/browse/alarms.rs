@@ -2,8 +2,8 @@
 
 use std::sync::Mutex;
 
-use crate::realms::kv::Kv;
-use crate::realms::kv::ops::{Alarm, alarm};
+use quorate_realms::kv::Kv;
+use quorate_realms::kv::ops::{Alarm, alarm};
 
 /// With the bytes of all keys and what they may have, as they were when the last alarm was raised.
 #[derive(Default)]

@@ -2,12 +2,12 @@
 
 use std::ops::Bound;
 
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::records::{Check, Entry, Node, PASSING, Service};
+use quorate_realms::catalog::tables::{Place, key};
 use serde_json::{Value, json};
 
 use super::{ROWS, Wish, letters, page, value};
-use crate::realms::catalog::State;
-use crate::realms::catalog::records::{Check, Entry, Node, PASSING, Service};
-use crate::realms::catalog::tables::{Place, key};
 
 /// Instances that are counted for one row.
 const COUNTED: usize = 1_000;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use quorate_realms::catalog::tables::Place;
+use quorate_realms::catalog::uuid;
+use quorate_realms::kv;
+use quorate_realms::kv::ops::Bounds;
+use quorate_realms::tree::Kind;
 use serde_json::{Value, json};
 
 use super::owners::{Lines, Owned, place_in_line, stand};
 use super::{Picture, ROWS, Top, Wish, letters};
-use crate::realms::catalog::tables::Place;
-use crate::realms::catalog::uuid;
-use crate::realms::kv;
-use crate::realms::kv::ops::Bounds;
-use crate::realms::tree::Kind;
 
 /// Leases, and keys of all of them together, that one page may look at.
 const VISITS: usize = 100_000;

@@ -1,10 +1,10 @@
 //! Keys of the native and the etcd door.
 
+use quorate_realms::kv::Picture;
+use quorate_realms::kv::ops::{Bounds, Record};
 use serde_json::{Value, json};
 
 use super::{ROWS, Wish, kubernetes, letters, page, value};
-use crate::realms::kv::Picture;
-use crate::realms::kv::ops::{Bounds, Record};
 
 /// Records that one page may pass over, of keys that were deleted and are not compacted yet.
 const VISITS: usize = 100_000;

@@ -1,9 +1,8 @@
 //! Objects of Kubernetes, as its API server keeps them in etcd: `k8s\0`, then a message `runtime.Unknown`, whose field 1 says
 //! what it is and whose field 2 is the object. That has its metadata in field 1, whatever its kind.
 
+use quorate_wire::protobuf::within;
 use serde_json::{Value, json};
-
-use crate::wire::protobuf::within;
 
 const MAGIC: &[u8] = b"k8s\0";
 
@@ -23,8 +22,9 @@ pub fn object(value: &[u8]) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::protobuf::{put_bytes, put_message};
+
     use super::*;
-    use crate::wire::protobuf::{put_bytes, put_message};
 
     #[test]
     fn objects_are_known_by_kind_and_name() {

@@ -17,14 +17,14 @@ mod tree;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use serde_json::{Value, json};
-
-use super::Seen;
-use crate::realms::{self, kv};
-use crate::wire::http1::decoded;
 pub use mortals::Mortal;
 use owners::{Owned, Owners};
+use quorate_realms::{self as realms, kv};
+use quorate_wire::http1::decoded;
+use serde_json::{Value, json};
 pub use top::Top;
+
+use super::Seen;
 
 /// Rows of one page.
 const ROWS: usize = 200;

@@ -1,14 +1,15 @@
 //! What operators may end: it is done by a command in the log, as its own client would do it.
 
+use quorate_realms::catalog::ops::Op as Entry;
+use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::rights::By;
+use quorate_realms::catalog::{self, uuid};
+use quorate_realms::kv::ops::{self, Op};
+use quorate_realms::tree;
+use quorate_state::RealmId;
+
 use super::Picture;
-use crate::doors::Write;
-use crate::realms::catalog::ops::Op as Entry;
-use crate::realms::catalog::records::Id;
-use crate::realms::catalog::rights::By;
-use crate::realms::catalog::{self, uuid};
-use crate::realms::kv::ops::{self, Op};
-use crate::realms::tree;
-use crate::state::RealmId;
+use crate::Write;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mortal {

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use quorate_realms::tree::{Tree, paths};
+
 use super::top::Top;
-use crate::realms::tree::{Tree, paths};
 
 /// Ephemerals of one turn, and of all turns for one question.
 const SLICE: usize = 1_000;

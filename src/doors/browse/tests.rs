@@ -1,16 +1,17 @@
+use quorate_base::Nanos;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::ops::{Op as Entry, Verb, WRITE};
+use quorate_realms::catalog::rights::By;
+use quorate_realms::catalog::{self, records};
+use quorate_realms::kv::ops::{self, Act, Op, Put};
+use quorate_realms::tree::acl::{self, OwnIds};
+use quorate_realms::tree::jute::Write as _;
+use quorate_realms::tree::ops::{kind, op};
+use quorate_realms::{Applied, Effects, Machine, Stamp, core};
+use quorate_state::{Command, Envelope, RealmId};
+
 use super::*;
-use crate::base::Nanos;
-use crate::doors::Standing;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::ops::{Op as Entry, Verb, WRITE};
-use crate::realms::catalog::rights::By;
-use crate::realms::catalog::{self, records};
-use crate::realms::kv::ops::{self, Act, Op, Put};
-use crate::realms::tree::acl::{self, OwnIds};
-use crate::realms::tree::jute::Write as _;
-use crate::realms::tree::ops::{kind, op};
-use crate::realms::{Applied, Effects, Machine, Stamp, core};
-use crate::state::{Command, Envelope, RealmId};
+use crate::Standing;
 
 fn apply(machine: &mut Machine, realm: RealmId, kind: u8, payload: &[u8]) {
     apply_by(machine, realm, kind, 0, payload);

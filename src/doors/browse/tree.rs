@@ -1,12 +1,12 @@
 //! Znodes: one with all that is known of it, and the children of one.
 
+use quorate_base::date;
+use quorate_realms::tree::acl::{entries, perm};
+use quorate_realms::tree::jute::AclEntry;
+use quorate_realms::tree::{Kind, Picture};
 use serde_json::{Value, json};
 
 use super::{ROWS, Wish, letters, page, value};
-use crate::base::date;
-use crate::realms::tree::acl::{entries, perm};
-use crate::realms::tree::jute::AclEntry;
-use crate::realms::tree::{Kind, Picture};
 
 pub fn node(tree: &Picture, wish: &Wish) -> Option<Value> {
     let (node, list) = tree.node(&wish.at)?;

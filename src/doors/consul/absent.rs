@@ -1,14 +1,15 @@
 //! What is not here, and answered all the same, so that whoever looks for it goes on without: the service mesh, peers, other
 //! datacenters.
 
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::tables::key;
+use quorate_realms::catalog::topics::Notice;
+
 use super::Scene;
 use super::catalog::decode;
 use super::ops::{Finish, Ops};
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
-use crate::realms::catalog::State;
-use crate::realms::catalog::tables::key;
-use crate::realms::catalog::topics::Notice;
 
 pub fn mesh(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     Err(Refused::new(500, "Connect must be enabled in order to use this endpoint").into())

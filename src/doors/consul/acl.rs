@@ -2,6 +2,13 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::date;
+use quorate_realms::catalog::fields::Fields;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::ops::{Found, Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::{NO_TOKEN, State, uuid};
 use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value, json};
 
@@ -14,13 +21,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::shapes::{self, Field};
 use super::{Scene, sessions};
-use crate::base::date;
-use crate::realms::catalog::fields::Fields;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::ops::{Found, Op, Verb};
-use crate::realms::catalog::records::{Grant, Id};
-use crate::realms::catalog::topics::{Notice, Topic};
-use crate::realms::catalog::{NO_TOKEN, State, uuid};
 
 /// Shown in place of a secret to callers who may not write ACLs.
 pub const HIDDEN: &str = "<hidden>";

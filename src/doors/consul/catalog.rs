@@ -1,5 +1,10 @@
 //! `/v1/catalog/`: nodes and services, as they are and as they are registered by whoever knows of them.
 
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Check, Node, Service};
+use quorate_realms::catalog::tables::{Place, key};
+use quorate_realms::catalog::topics::{Notice, Topic};
 use serde_json::{Map, Value};
 
 use super::definitions::Definition;
@@ -11,11 +16,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::On;
 use super::{DATACENTER, Scene, coordinates, rows, shapes};
-use crate::realms::catalog::State;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Check, Node, Service};
-use crate::realms::catalog::tables::{Place, key};
-use crate::realms::catalog::topics::{Notice, Topic};
 
 pub fn datacenters(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
     put_list(&mut reply.body, [DATACENTER], put_text);

@@ -1,5 +1,10 @@
 //! `/v1/coordinate/`: where nodes are, as far as round trips between them tell; and `near`, which sorts by that.
 
+use quorate_realms::catalog::ops::Op;
+use quorate_realms::catalog::records::Coordinate;
+use quorate_realms::catalog::tables::Place;
+use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::{SERVERS, State};
 use serde_json::{Map, Value};
 
 use super::catalog::decode;
@@ -10,11 +15,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::{Access, On};
 use super::{DATACENTER, Scene, shapes};
-use crate::realms::catalog::ops::Op;
-use crate::realms::catalog::records::Coordinate;
-use crate::realms::catalog::tables::Place;
-use crate::realms::catalog::topics::{Notice, Topic};
-use crate::realms::catalog::{SERVERS, State};
 
 /// As Consul's agents count them.
 const DIMENSIONS: usize = 8;

@@ -1,9 +1,9 @@
 //! How a check comes to its status, as clients say it: its owner refreshes it, or it is probed.
 
+use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
 use super::shapes::{self, nanos, shown};
-use crate::base::Nanos;
 
 /// More often nobody probes.
 const INTERVAL_MIN: u64 = 1_000_000_000;

@@ -2,17 +2,18 @@
 
 use std::net::IpAddr;
 
+use quorate_realms::catalog::ops::Op;
+use quorate_realms::catalog::records::{Event, Id};
+use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::{State, uuid};
+use quorate_wire::pattern;
+
 use super::Scene;
 use super::json::{Object, put_base64, put_list};
 use super::ops::{Finish, Ops, Written};
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::On;
-use crate::realms::catalog::ops::Op;
-use crate::realms::catalog::records::{Event, Id};
-use crate::realms::catalog::topics::{Notice, Topic};
-use crate::realms::catalog::{State, uuid};
-use crate::wire::pattern;
 
 /// Of a payload and the name: what gossip would carry.
 const EVENT_MAX: usize = 512;

@@ -1,5 +1,11 @@
 //! `/v1/health/`: checks, and services with what is known of them.
 
+use quorate_base::planted::{self, Bug};
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::records::{Check, Node, Service};
+use quorate_realms::catalog::tables::{Place, key};
+use quorate_realms::catalog::topics::{Notice, Topic};
+
 use super::catalog::{has_meta, has_tags};
 use super::json::{Object, put_list};
 use super::lists::{Rows, Source};
@@ -7,11 +13,6 @@ use super::records::{put_check, put_node, put_service};
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{Scene, coordinates, rows};
-use crate::base::planted::{self, Bug};
-use crate::realms::catalog::State;
-use crate::realms::catalog::records::{Check, Node, Service};
-use crate::realms::catalog::tables::{Place, key};
-use crate::realms::catalog::topics::{Notice, Topic};
 
 /// Appends a check of this node: a row of its service, or of the node if it has none.
 fn add_check(rows: &mut Rows<'_>, scene: &Scene<'_>, state: &State, node: &str, check: &Check<'_>) {

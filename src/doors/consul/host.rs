@@ -3,19 +3,20 @@
 
 use std::net::IpAddr;
 
+use quorate_base::sum::hash128;
+use quorate_base::{ClusterId, NodeId};
+use quorate_door::Standing;
+use quorate_realms::Member;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
+use quorate_realms::catalog::{HOST, SERVERS, State, uuid};
+
 use super::coordinates::ORIGIN;
 use super::ops::Ops;
 use super::probes::ALIVE;
 use super::reply::Refused;
 use super::request::Asked;
 use super::{DATACENTER, Scene, VERSION};
-use crate::base::sum::hash128;
-use crate::base::{ClusterId, NodeId};
-use crate::doors::Standing;
-use crate::realms::Member;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Check, Coordinate, Node, Service};
-use crate::realms::catalog::{HOST, SERVERS, State, uuid};
 
 /// The node of a host.
 pub struct Host {
@@ -161,7 +162,7 @@ pub fn register(scene: &Scene<'_>, ops: &mut Ops) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doors::consul::Config;
+    use crate::Config;
 
     #[test]
     fn hosts_are_told_apart_unless_they_are_one() {

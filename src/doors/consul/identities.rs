@@ -1,5 +1,6 @@
 //! Rules that follow from what somebody is: a service, a node, or what else there is a template for.
 
+use quorate_base::sum::hash128;
 use serde_json::{Map, Value, json};
 
 use super::acl::{bad, hashed};
@@ -8,7 +9,6 @@ use super::policies::compile;
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{DATACENTER, Scene, shapes};
-use crate::base::sum::hash128;
 
 struct Template {
     name: &'static str,
@@ -187,8 +187,9 @@ pub fn preview(asked: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
+    use quorate_realms::catalog::rules::{On, Rule, Word};
+
     use super::*;
-    use crate::realms::catalog::rules::{On, Rule, Word};
 
     #[test]
     fn who_is_a_service_may_register_it() {

@@ -2,9 +2,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+pub use quorate_wire::http1::put_number;
 use serde_json::Value;
-
-pub use crate::wire::http1::put_number;
 
 /// An object whose fields are written one after the other.
 pub struct Object<'a> {

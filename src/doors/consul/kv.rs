@@ -1,5 +1,11 @@
 //! `/v1/kv/`: keys with their values.
 
+use quorate_base::span_or_none;
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::Entry;
+use quorate_realms::catalog::topics::{Notice, Topic};
+
 use super::json::{Object, put_list, put_text};
 use super::lists::{Source, behind};
 use super::ops::{Finish, Ops, Written};
@@ -8,11 +14,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::{Access, On};
 use super::{Scene, sessions};
-use crate::base::span_or_none;
-use crate::realms::catalog::State;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::Entry;
-use crate::realms::catalog::topics::{Notice, Topic};
 
 /// Bytes of a value.
 pub const VALUE_MAX: usize = 512 << 10;

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::tables::{Place, key};
+use quorate_state::Table;
+use quorate_wire::filter::{Fields, Filter};
+
 use super::json::put_text;
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
-use crate::realms::catalog::State;
-use crate::realms::catalog::tables::{Place, key};
-use crate::state::Table;
-use crate::wire::filter::{Fields, Filter};
 
 /// Records that one turn makes rows of; a row may have to look at a few more.
 const ROWS: usize = 250;

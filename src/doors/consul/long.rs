@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Cx, Standing};
+use quorate_realms::catalog::State;
+
 use super::reply::{Form, Moment, Reply, Stopped};
 use super::request::Asked;
 use super::routes::Action;
 use super::session::{Doing, Session};
 use super::{Config, Consul, rights};
-use crate::base::Nanos;
-use crate::doors::watch::UNREAD_MAX;
-use crate::doors::{Cx, Standing};
-use crate::realms::catalog::State;
 
 /// An old state keeps memory: a client that reads more slowly is cut off.
 const LIFE: Nanos = Nanos(300_000_000_000);

@@ -1,5 +1,10 @@
 //! `/v1/operator/`: the servers, as operators of Consul look at them and change them.
 
+use quorate_base::{MemberChange, NodeId, Verdict};
+use quorate_realms::Member;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{CRITICAL, Setting};
+use quorate_realms::catalog::{HOST, State};
 use serde_json::Map;
 
 use super::catalog::decode;
@@ -9,11 +14,6 @@ use super::ops::{Finish, Ops, Written};
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{Scene, VERSION, shapes};
-use crate::base::{MemberChange, NodeId, Verdict};
-use crate::realms::Member;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{CRITICAL, Setting};
-use crate::realms::catalog::{HOST, State};
 
 struct Server<'a> {
     id: String,

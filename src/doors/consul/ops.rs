@@ -1,13 +1,14 @@
 //! What a request does to the catalog, as it goes into the log, and what is said when it is done.
 
+use quorate_realms::catalog::NO_TOKEN;
+use quorate_realms::catalog::fields::Fields;
+use quorate_realms::catalog::ops::{self, NOT_DONE, Op, REFUSED};
+use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::rights::By;
+use quorate_realms::reply::{self, Status};
+
 use super::reply::{Refused, Reply};
 use super::request::Asked;
-use crate::realms::catalog::NO_TOKEN;
-use crate::realms::catalog::fields::Fields;
-use crate::realms::catalog::ops::{self, NOT_DONE, Op, REFUSED};
-use crate::realms::catalog::records::Id;
-use crate::realms::catalog::rights::By;
-use crate::realms::reply::{self, Status};
 
 /// Operations: all are done, or none.
 pub struct Ops {

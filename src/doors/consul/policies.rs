@@ -1,16 +1,16 @@
 //! What the texts of policies say, as rules; and the policies that every cluster has.
 
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_realms::catalog::rights::{ANONYMOUS, reserved};
+use quorate_realms::catalog::rules::{On, Rule, Word};
+use quorate_wire::hcl;
 use serde_json::{Value, json};
 
 use super::acl::hashed;
 use super::ops::Ops;
 use super::shapes;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Grant, Id};
-use crate::realms::catalog::rights::{ANONYMOUS, reserved};
-use crate::realms::catalog::rules::{On, Rule, Word};
-use crate::wire::hcl;
 
 /// Allows everything.
 pub const MANAGEMENT: Id = reserved(1);

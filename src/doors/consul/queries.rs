@@ -1,5 +1,12 @@
 //! `/v1/query`: prepared queries. What one answers is `Prepared`, which whoever asks by DNS uses, too.
 
+use quorate_base::span_or_none;
+use quorate_base::sum::hash64;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Id, Node, Query, Service};
+use quorate_realms::catalog::tables::Place;
+use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::{State, uuid};
 use serde_json::{Map, Value};
 
 use super::acl::HIDDEN;
@@ -14,13 +21,6 @@ use super::records::fields;
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{DATACENTER, Scene, query_rights, sessions, shapes};
-use crate::base::span_or_none;
-use crate::base::sum::hash64;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Id, Node, Query, Service};
-use crate::realms::catalog::tables::Place;
-use crate::realms::catalog::topics::{Notice, Topic};
-use crate::realms::catalog::{State, uuid};
 
 /// Fields of an answer behind its data.
 const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;

@@ -1,6 +1,7 @@
 //! Who may see and change prepared queries, by Consul's rules: rights on a query are rights on its name. A query without a name
 //! is left out of lists and can be read by its id. Its token is shown only to callers who may write ACLs.
 
+use quorate_realms::catalog::records::{Id, Query};
 use serde_json::{Map, Value};
 
 use super::Scene;
@@ -10,7 +11,6 @@ use super::records::fields;
 use super::reply::Refused;
 use super::rights::{Access, On};
 use super::shapes;
-use crate::realms::catalog::records::{Id, Query};
 
 /// The name that rights are asked for. A template may have an empty one: it answers for all names.
 fn named<'a>(query: &Query<'a>) -> Option<&'a str> {

@@ -1,9 +1,8 @@
 //! Templates of prepared queries: `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and `${match(N)}` in
 //! any text of the query's `Service`.
 
+use quorate_wire::pattern;
 use serde_json::Value;
-
-use crate::wire::pattern;
 
 /// What a name fills in.
 pub struct Scope<'a> {

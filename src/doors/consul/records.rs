@@ -1,10 +1,10 @@
 //! The catalog's records as the objects that clients get.
 
+use quorate_realms::catalog::records::{Check, Entry, Node, Service, Session};
+use quorate_realms::catalog::uuid;
 use serde_json::{Map, Value};
 
 use super::json::{Object, put_base64, put_number, put_text, put_value};
-use crate::realms::catalog::records::{Check, Entry, Node, Service, Session};
-use crate::realms::catalog::uuid;
 
 fn put_indexes(mut object: Object<'_>, create: u64, modify: u64) {
     object.number("CreateIndex", create);

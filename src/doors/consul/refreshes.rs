@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::{ConnId, Nanos};
+use quorate_base::{ConnId, Nanos};
 
 /// Later nobody says that one was too late.
 const MEMORY: Nanos = Nanos(1_000_000_000);

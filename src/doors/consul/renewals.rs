@@ -2,16 +2,17 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::{ConnId, Nanos};
+use quorate_door::{Crowd, Cx, Outcome};
+use quorate_realms::catalog::fields::Fields;
+use quorate_realms::catalog::rights::By;
+use quorate_realms::catalog::{ops, records, uuid};
+use quorate_realms::reply::{self, Status};
+
 use super::json::put_list;
 use super::records::put_session;
 use super::reply::{Refused, Reply};
 use super::session::{LOST, Session};
-use crate::base::{ConnId, Nanos};
-use crate::doors::{Crowd, Cx, Outcome};
-use crate::realms::catalog::fields::Fields;
-use crate::realms::catalog::rights::By;
-use crate::realms::catalog::{ops, records, uuid};
-use crate::realms::reply::{self, Status};
 
 /// Between two commands at the least.
 const PAUSE: Nanos = Nanos(40_000_000);

@@ -2,6 +2,13 @@
 
 use std::borrow::Cow;
 
+use quorate_base::Nanos;
+use quorate_door::Standing;
+use quorate_realms::catalog::topics::Notice;
+use quorate_wire::chunks::{END, put_chunk};
+use quorate_wire::gzip::{Gzip, Press};
+use quorate_wire::http1;
+
 use super::Scene;
 use super::agent::monitor::Monitor;
 use super::archive::Saving;
@@ -10,12 +17,6 @@ use super::lists::Course;
 use super::request::Asked;
 use super::rights::Guard;
 use super::routes::Action;
-use crate::base::Nanos;
-use crate::doors::Standing;
-use crate::realms::catalog::topics::Notice;
-use crate::wire::chunks::{END, put_chunk};
-use crate::wire::gzip::{Gzip, Press};
-use crate::wire::http1;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";

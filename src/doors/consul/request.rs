@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use quorate_base::{Nanos, span_or_none};
+use quorate_door::Level;
+use quorate_wire::http1::{Headers, Request, accepts_gzip, decoded};
+
 use super::reply::{Refused, Stopped};
 use super::routes::{self, Action, Route};
-use crate::base::{Nanos, span_or_none};
-use crate::doors::Level;
-use crate::wire::http1::{Headers, Request, accepts_gzip, decoded};
 
 /// What `wait` may be, and what it is where nobody says it.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);

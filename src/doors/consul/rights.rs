@@ -1,20 +1,17 @@
 //! Who asks, and what that entitles them to. A route's line in `ROUTES` says which right it needs; a route that shows rows asks
 //! `Scene::sees` for each. What is written is judged by the realm, in the order of the log. All of them ask the same `Rights`.
 
-#[cfg(test)]
-mod tests;
-
 use std::str::FromStr;
+
+use quorate_door::Standing;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::rights::{ANONYMOUS, By, Rights};
+pub use quorate_realms::catalog::rules::{Access, On};
+use quorate_realms::catalog::{NO_TOKEN, State};
 
 use super::reply::Refused;
 use super::request::Asked;
 use super::{Config, Scene};
-use crate::doors::Standing;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::rights::{ANONYMOUS, By, Rights};
-use crate::realms::catalog::{NO_TOKEN, State};
-
-pub use crate::realms::catalog::rules::{Access, On};
 
 /// What a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,9 @@
 //! A path that ends with a slash takes what stands behind it as its argument. To add one: write a function of one of the four
 //! kinds of `Action` in the file of its subject, and its line here.
 
+use quorate_base::MemberChange;
+use quorate_realms::catalog::State;
+
 use super::agent::{checks, facts, health as local, monitor, services};
 use super::ops::{Finish, Ops};
 use super::reply::{Refused, Reply, Stopped};
@@ -12,8 +15,6 @@ use super::{
     Scene, absent, acl, agent, archive, catalog, coordinates, events, health, identities, kv, operator,
     queries, sessions, status, tokens, txn,
 };
-use crate::base::MemberChange;
-use crate::realms::catalog::State;
 
 #[derive(Debug)]
 pub struct Route {

@@ -1,12 +1,12 @@
 //! `filter`: which rows of a list are shown. What an expression may name is said here, for each kind of row.
 
+use quorate_wire::filter::Shape::{self, Bool, List, Map, Struct, Text, Texts, Whole};
+use quorate_wire::filter::{Fields, Filter};
 use serde_json::Value;
 
 use super::json::put_value;
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
-use crate::wire::filter::Shape::{self, Bool, List, Map, Struct, Text, Texts, Whole};
-use crate::wire::filter::{Fields, Filter};
 
 const ADDRESSES: Shape = Map(&Struct(&[("Address", Text), ("Port", Whole)]));
 const WEIGHTS: Shape = Struct(&[("Passing", Whole), ("Warning", Whole)]);

@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::uuid;
 use ring::hmac;
-
-use crate::realms::catalog::records::Id;
-use crate::realms::catalog::uuid;
 
 /// What the node knows and nobody else.
 #[derive(Clone, Default)]

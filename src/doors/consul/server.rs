@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_base::Origin;
+use quorate_base::keys;
+use quorate_base::keys::{BadConfig, Listen, bad, per_address};
+use quorate_door::probe::Net;
+use quorate_door::{Counted, Host, NodeKeys, Places, Worker};
+
 use super::rights::Guard;
 use super::{Config, Consul, IN_TLS, LISTENER, World};
-use crate::base::Origin;
-use crate::base::keys::{BadConfig, Listen, bad, per_address};
-use crate::doors::probe::Net;
-use crate::doors::{self, Counted, Host, NodeKeys, Places, Worker};
-use crate::keys;
 
 keys! {
     /// What an operator says to the Consul door.
@@ -69,7 +70,7 @@ impl TryFrom<String> for Nets {
 
 pub struct Server(Arc<Config>);
 
-impl doors::Server for Server {
+impl quorate_door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Consul;

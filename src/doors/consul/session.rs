@@ -3,6 +3,16 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Answer, Cx, Level, Outcome, Stop, Taken};
+use quorate_realms::catalog::{NO_TOKEN, STATE, State, WATCHED, ops};
+use quorate_state::RealmId;
+use quorate_wire::chunks::put_chunk;
+use quorate_wire::gzip::Press;
+use quorate_wire::http1::{Front, HEADERS_MAX, Requests, put_close, take_head};
+
 use super::agent::monitor::{self, Monitor};
 use super::archive::Restore;
 use super::long::Long;
@@ -12,15 +22,6 @@ use super::request::{Asked, is_of_foreign_page};
 use super::rights::{Guard, On};
 use super::routes::Action;
 use super::{Consul, LEVEL, Scene, Told, operator, rights, sessions, write};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::doors::watch::UNREAD_MAX;
-use crate::doors::{Answer, Cx, Level, Outcome, Stop, Taken};
-use crate::realms::catalog::{NO_TOKEN, STATE, State, WATCHED, ops};
-use crate::state::RealmId;
-use crate::wire::chunks::put_chunk;
-use crate::wire::gzip::Press;
-use crate::wire::http1::{Front, HEADERS_MAX, Requests, put_close, take_head};
 
 /// A transaction in base64, and what stands around it.
 const BODY_MAX: usize = 1 << 20;

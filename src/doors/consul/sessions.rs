@@ -1,5 +1,13 @@
 //! `/v1/session/`: what holds keys.
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Nanos, span_or_none};
+use quorate_realms::catalog::fields::PutFields;
+use quorate_realms::catalog::ops::Op;
+use quorate_realms::catalog::records::{Id, Session};
+use quorate_realms::catalog::tables::Place;
+use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::{HOST, State, uuid};
 use serde_json::{Map, Value};
 
 use super::catalog::decode;
@@ -11,14 +19,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::On;
 use super::{Scene, shapes};
-use crate::base::planted::{self, Bug};
-use crate::base::{Nanos, span_or_none};
-use crate::realms::catalog::fields::PutFields;
-use crate::realms::catalog::ops::Op;
-use crate::realms::catalog::records::{Id, Session};
-use crate::realms::catalog::tables::Place;
-use crate::realms::catalog::topics::{Notice, Topic};
-use crate::realms::catalog::{HOST, State, uuid};
 
 const SECOND: u64 = 1_000_000_000;
 const DELAY_MAX: u64 = 60 * SECOND;

@@ -1,10 +1,10 @@
 //! Which fields the objects have that clients send and get: a line for each. What they send is brought into this form once, when
 //! it comes; names match whatever their case is, with or without underscores, and what nobody knows is passed over.
 
+use quorate_base::{Nanos, span_or_none};
 use serde_json::{Map, Value};
 
 use super::json::{Object, put_value};
-use crate::base::{Nanos, span_or_none};
 
 pub struct Field {
     name: &'static str,

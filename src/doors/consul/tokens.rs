@@ -1,5 +1,12 @@
 //! `/v1/acl/token` and what else has to do with tokens: how they are made, the first one above all.
 
+use quorate_base::date;
+use quorate_realms::catalog::fields::Fields;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::ops::{Found, Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{NO_TOKEN, State, uuid};
 use serde_json::{Value, json};
 
 use super::acl::{asked_for, bad, hashed, links, put, shown};
@@ -11,13 +18,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::{Access, Guard, On};
 use super::{Config, Scene, sessions, shapes};
-use crate::base::date;
-use crate::realms::catalog::fields::Fields;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::ops::{Found, Op, Verb};
-use crate::realms::catalog::records::{Grant, Id};
-use crate::realms::catalog::topics::Topic;
-use crate::realms::catalog::{NO_TOKEN, State, uuid};
 
 /// Makes one, changes one, or makes one like another.
 pub fn put_token(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {

@@ -3,6 +3,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_realms::catalog::fields::Fields;
+use quorate_realms::catalog::ops::{Found, Op, Verb};
+use quorate_realms::catalog::records::{Entry, Node};
+use quorate_realms::catalog::{State, look};
 use serde_json::{Map, Value};
 
 use super::catalog::{CheckParts, ServiceParts};
@@ -14,10 +18,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::routes::Action;
 use super::{DATACENTER, Scene, sessions, shapes};
-use crate::realms::catalog::fields::Fields;
-use crate::realms::catalog::ops::{Found, Op, Verb};
-use crate::realms::catalog::records::{Entry, Node};
-use crate::realms::catalog::{State, look};
 
 const OPS_MAX: usize = 128;
 

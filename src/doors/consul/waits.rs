@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::ConnId;
+use quorate_door::watch::{Handle, Ranges};
+use quorate_realms::catalog::topics::Notice;
+
 use super::lists::behind;
 use super::request::Asked;
-use crate::base::ConnId;
-use crate::doors::watch::{Handle, Ranges};
-use crate::realms::catalog::topics::Notice;
 
 #[derive(Default)]
 pub struct Waits {
@@ -162,9 +163,10 @@ impl Waits {
 mod tests {
     use std::net::IpAddr;
 
+    use quorate_base::Nanos;
+    use quorate_wire::http1::{Headers, Request};
+
     use super::*;
-    use crate::base::Nanos;
-    use crate::wire::http1::{Headers, Request};
 
     /// Telling a state to thousands took more than a turn. Who was woken by a change in between was held against that state,
     /// found no answer, and slept until its time was over.

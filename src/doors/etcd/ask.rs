@@ -2,6 +2,16 @@
 
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
+use quorate_door::{Cx, Level, Write};
+use quorate_realms::core;
+use quorate_realms::kv::ops::{self, Found, Op, PutRef, Query, Record, reply_flag};
+use quorate_realms::kv::{self, Picture};
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+use quorate_wire::json;
+use quorate_wire::protobuf::{fields, number_in, put_field, put_message, put_number};
+
 use super::auth;
 use super::calls::Method;
 use super::changes;
@@ -16,15 +26,6 @@ use super::schema;
 use super::session::{Doing, Session};
 use super::write;
 use super::{Etcd, status};
-use crate::base::planted::{self, Bug};
-use crate::doors::{Cx, Level, Write};
-use crate::realms::core;
-use crate::realms::kv::ops::{self, Found, Op, PutRef, Query, Record, reply_flag};
-use crate::realms::kv::{self, Picture};
-use crate::realms::reply::{Reply, Status};
-use crate::state::RealmId;
-use crate::wire::json;
-use crate::wire::protobuf::{fields, number_in, put_field, put_message, put_number};
 
 /// A request that changes keys may have so many bytes.
 const REQUEST_MAX: usize = 3 << 19;

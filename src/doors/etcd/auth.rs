@@ -2,6 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::{Identity, Nanos};
+use quorate_door::{Cx, Write};
+use quorate_realms::kv::ops::{self, Act, Permission};
+use quorate_realms::reply::{Reply, Status};
+use quorate_wire::protobuf::{fields, put_bytes, put_field, put_message, put_number};
+
 use super::calls::Method;
 use super::grpc::{AUTH_OLD, NAME_IGNORED, Refusal, TIMED_OUT, code, refusal};
 use super::jwt::{self, Claims, Jwt};
@@ -10,11 +16,6 @@ use super::records::Header;
 use super::renewals;
 use super::session::Session;
 use super::{Etcd, ask};
-use crate::base::{Identity, Nanos};
-use crate::doors::{Cx, Write};
-use crate::realms::kv::ops::{self, Act, Permission};
-use crate::realms::reply::{Reply, Status};
-use crate::wire::protobuf::{fields, put_bytes, put_field, put_message, put_number};
 
 /// How long this lane believes what a token was found to stand for, and how many it remembers.
 const BELIEVED: Nanos = Nanos(30_000_000_000);

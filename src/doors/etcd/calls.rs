@@ -1,9 +1,10 @@
 //! The calls that this door knows, and what the headers of one say.
 
+use quorate_base::Nanos;
+use quorate_wire::server::Head;
+
 use super::grpc::{BAD_VERSION, Refusal, code, refusal};
 use super::plain::Asked;
-use crate::base::Nanos;
-use crate::wire::server::Head;
 
 macro_rules! calls {
     ($($service:literal { $($Call:ident $name:literal)* })*) => {

@@ -1,16 +1,17 @@
 //! Members that join, leave or move, and leaders that make way, as etcd's clients ask for it.
 
+use quorate_base::{self as base, MemberChange, NodeId, Verdict};
+use quorate_door::{Cx, Standing};
+use quorate_realms::Member;
+use quorate_realms::core::Announced;
+use quorate_wire::protobuf::{fields, number_in, put_message};
+
 use super::Etcd;
 use super::calls::Method;
 use super::cluster::{put_member, put_members};
 use super::grpc::{self, Refusal};
 use super::records::{Header, member_id};
 use super::session::{Doing, Session};
-use crate::base::{self, MemberChange, NodeId, Verdict};
-use crate::doors::{Cx, Standing};
-use crate::realms::Member;
-use crate::realms::core::Announced;
-use crate::wire::protobuf::{fields, number_in, put_message};
 
 /// A change that the leader has been asked for, and what members have said of themselves.
 pub struct Changing {
@@ -159,8 +160,9 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::protobuf::put_bytes;
+
     use super::*;
-    use crate::wire::protobuf::put_bytes;
 
     #[test]
     fn peer_urls_are_read_as_etcd_reads_them() {

@@ -1,13 +1,14 @@
 //! Who the members are, and where their clients go.
 
+use quorate_bolt::records::{self, Pair};
+use quorate_door::{Cx, Standing, Write};
+use quorate_realms::Member;
+use quorate_realms::core::{self, Announced};
+use quorate_state::RealmId;
+use quorate_wire::protobuf::{put_bytes, put_field, put_message, put_number};
+
 use super::records::{Header, member_id};
 use super::{Config, renewals};
-use crate::bolt::records::{self, Pair};
-use crate::doors::{Cx, Standing, Write};
-use crate::realms::Member;
-use crate::realms::core::{self, Announced};
-use crate::state::RealmId;
-use crate::wire::protobuf::{put_bytes, put_field, put_message, put_number};
 
 /// Says where this node takes clients, and its name; nothing, if it takes none.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {

@@ -4,15 +4,16 @@
 //! goes on with the call, or removes the key if the call has ended. Only a key that the call has created is removed,
 //! and with the caller's own rights.
 
+use quorate_base::ConnId;
+use quorate_door::{Crowd, Cx, Outcome};
+use quorate_realms::kv::ops::{Delete, Op, Step, reply_flag};
+use quorate_realms::reply::{Reply, Status};
+
 use super::ask::{UNHEARD, propose, write_of};
 use super::grpc::Refusal;
 use super::recipes::guarded;
 use super::session::Session;
 use super::{Etcd, write};
-use crate::base::ConnId;
-use crate::doors::{Crowd, Cx, Outcome};
-use crate::realms::kv::ops::{Delete, Op, Step, reply_flag};
-use crate::realms::reply::{Reply, Status};
 
 /// The token of the door's own writes that create such keys.
 pub const ENTERED: u64 = 1 << 36;

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use crate::realms::reply::Status;
-use crate::wire::hpack;
+use quorate_realms::reply::Status;
+use quorate_wire::hpack;
 
 /// `:status 200` and `content-type: application/grpc`: how every response begins.
 pub const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_base::{der, span};
 use ring::hmac;
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use rustls::SignatureScheme;
@@ -15,8 +16,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::SigningKey;
 use serde_json::{Value, json};
-
-use crate::base::{der, span};
 
 /// What an operator has said: `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
 #[derive(Clone, Debug, PartialEq, Eq)]

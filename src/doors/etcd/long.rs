@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_door::Cx;
+use quorate_door::watch::UNREAD_MAX;
+use quorate_realms::kv::ops::{Bounds, Record, flag};
+use quorate_realms::kv::{Picture, part, place};
+use quorate_wire::protobuf::{put_message, put_number};
+
 use super::grpc::{Refusal, code, refusal};
 use super::maintain::Work;
 use super::range::Want;
 use super::records::Header;
 use super::session::{Doing, Session};
-use crate::base::Nanos;
-use crate::doors::Cx;
-use crate::doors::watch::UNREAD_MAX;
-use crate::realms::kv::ops::{Bounds, Record, flag};
-use crate::realms::kv::{Picture, part, place};
-use crate::wire::protobuf::{put_message, put_number};
 
 /// Records that one turn looks at.
 const VISITS: usize = 1_000;

@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use quorate_bolt::records::{self, Change, Pair, Revision};
+use quorate_bolt::{HashKv, Plan, Writer};
+use quorate_door::Cx;
+use quorate_door::watch::UNREAD_MAX;
+use quorate_realms::kv::ops::Permission;
+use quorate_realms::kv::{Past, Picture, Walk};
+use quorate_wire::protobuf::{put_bytes, put_number};
+
 use super::calls::Method;
 use super::cluster;
 use super::grpc::{Refusal, code, refusal};
 use super::minor;
 use super::records::Header;
 use super::session::{Doing, Session};
-use crate::bolt::records::{self, Change, Pair, Revision};
-use crate::bolt::{HashKv, Plan, Writer};
-use crate::doors::Cx;
-use crate::doors::watch::UNREAD_MAX;
-use crate::realms::kv::ops::Permission;
-use crate::realms::kv::{Past, Picture, Walk};
-use crate::wire::protobuf::{put_bytes, put_number};
 
 /// Changes that one turn looks at.
 const VISITS: usize = 1_000;

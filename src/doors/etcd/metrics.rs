@@ -1,5 +1,11 @@
 //! What this door counts, and its numbers under etcd's names, so that etcd's dashboards and alerts show them.
 
+use quorate_base::Nanos;
+use quorate_door::{Counted, Standing};
+use quorate_observe::counters;
+use quorate_observe::{Buckets, Counter, Kind, Text};
+use quorate_realms::reply::Reply;
+
 use super::calls::{METHODS, Method};
 use super::grpc::code;
 use super::records::{Header, cluster_id, member_id};
@@ -7,11 +13,6 @@ use super::session::Grpc;
 use super::status::Totals;
 use super::web::Web;
 use super::{VERSION, minor};
-use crate::base::Nanos;
-use crate::counters;
-use crate::doors::{Counted, Standing};
-use crate::observe::{Buckets, Counter, Kind, Text};
-use crate::realms::reply::Reply;
 
 /// gRPC's codes by their numbers, as its metrics spell them.
 const CODES: [&str; 17] = [

@@ -1,10 +1,11 @@
 //! Calls that wait: for a permit, or for their client to read.
 
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Cx, Level};
+
 use super::Etcd;
 use super::ask::ask_picture;
 use super::session::{Doing, Grpc, Session};
-use crate::doors::watch::UNREAD_MAX;
-use crate::doors::{Cx, Level};
 
 impl Session {
     /// What was parked goes on, the oldest first.

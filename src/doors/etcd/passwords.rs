@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, OnceLock};
 
+use quorate_observe::Text;
+
 use super::metrics::Moment;
-use crate::observe::Text;
 
 /// What is to be done, for whom: a lane and its number for it.
 #[derive(Debug)]

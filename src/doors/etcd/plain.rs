@@ -1,8 +1,8 @@
 //! HTTP/1.1 on the port of gRPC: requests taken apart, responses put together; and WebSocket, into which one may turn.
 
-use crate::wire::chunks::{self, Chunk, take_chunk};
-use crate::wire::http1::{HEAD_MAX, HEADERS_MAX, Headers};
-use crate::wire::websocket::{self, Socket, reason};
+use quorate_wire::chunks::{self, Chunk, take_chunk};
+use quorate_wire::http1::{HEAD_MAX, HEADERS_MAX, Headers};
+use quorate_wire::websocket::{self, Socket, reason};
 
 /// A body: the largest message in base64, and what stands around it.
 pub const BODY_MAX: usize = 4 << 20;

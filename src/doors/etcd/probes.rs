@@ -1,10 +1,11 @@
 //! Whether all is well: what load balancers, Kubernetes and gRPC's clients ask in three ways.
 
+use quorate_door::{Cx, Standing};
+use quorate_wire::protobuf::{put_message, put_number, within};
+
 use super::calls::Method;
 use super::grpc::{Refusal, code, refusal};
 use super::session::Session;
-use crate::doors::{Cx, Standing};
-use crate::wire::protobuf::{put_message, put_number, within};
 
 /// `/health`, `/livez`, `/readyz`, or one check of these.
 #[derive(Debug, PartialEq, Eq)]

@@ -4,11 +4,12 @@
 
 use std::cmp::Ordering;
 
+use quorate_realms::kv::ops::{self, Bounds, KEY_MAX, Record, flag};
+use quorate_wire::json;
+use quorate_wire::protobuf::{Fields, fields, put_number};
+
 use super::grpc::{self, BAD_SORT, EMPTY_KEY, Refusal, TOO_LARGE, code, refusal};
 use super::records::put_record;
-use crate::realms::kv::ops::{self, Bounds, KEY_MAX, Record, flag};
-use crate::wire::json;
-use crate::wire::protobuf::{Fields, fields, put_number};
 
 /// The message ended where a field should.
 pub fn sound(all: &Fields<'_>) -> Result<(), Refusal> {

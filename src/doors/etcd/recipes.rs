@@ -3,6 +3,16 @@
 //! Whoever wants in writes a key and waits for the one that is next older to go. Who gives up waiting, or loses the
 //! connection, has its key removed.
 
+use quorate_base::planted::{self, Bug};
+use quorate_door::{Cx, Level, Outcome};
+use quorate_realms::kv::ops::{
+    self, Bounds, Compare, Delete, Found, Grant, Must, Node, Op, Put, Record, Step, Target, Txn, flag,
+    reply_flag,
+};
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+use quorate_wire::protobuf::{fields, put_bytes, put_message, put_number};
+
 use super::Etcd;
 use super::ask::{UNHEARD, propose};
 use super::calls::Method;
@@ -11,15 +21,6 @@ use super::grpc::{Refusal, code, refusal};
 use super::range::{check_key, sound};
 use super::records::{Header, put_record};
 use super::session::{Call, Doing, Session};
-use crate::base::planted::{self, Bug};
-use crate::doors::{Cx, Level, Outcome};
-use crate::realms::kv::ops::{
-    self, Bounds, Compare, Delete, Found, Grant, Must, Node, Op, Put, Record, Step, Target, Txn, flag,
-    reply_flag,
-};
-use crate::realms::reply::{Reply, Status};
-use crate::state::RealmId;
-use crate::wire::protobuf::{fields, put_bytes, put_message, put_number};
 
 /// The lease of a lock whose client has none: it ends by itself if it is not given back.
 const LOCK_TTL_S: u64 = 60;

@@ -1,9 +1,9 @@
 //! Records of the `kv` realm as etcd's messages have them, and what stands in front of every response.
 
-use crate::base::ClusterId;
-use crate::doors::Standing;
-use crate::realms::kv::ops::Record;
-use crate::wire::protobuf::{bytes_len, number_len, put_bytes, put_message, put_number, put_varint};
+use quorate_base::ClusterId;
+use quorate_door::Standing;
+use quorate_realms::kv::ops::Record;
+use quorate_wire::protobuf::{bytes_len, number_len, put_bytes, put_message, put_number, put_varint};
 
 /// Who answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,8 +86,9 @@ pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, before: Option<&Record<'
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::protobuf::{Value, fields};
+
     use super::*;
-    use crate::wire::protobuf::{Value, fields};
 
     #[test]
     fn a_records_length_is_told_in_front_of_it() {

@@ -5,15 +5,16 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::{ConnId, Nanos};
+use quorate_door::{Crowd, Cx, Outcome, Write};
+use quorate_realms::kv::ops;
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+use quorate_wire::protobuf::put_number;
+
 use super::grpc::{self, TIMED_OUT};
 use super::records::{Header, put_lease};
 use super::session::Session;
-use crate::base::{ConnId, Nanos};
-use crate::doors::{Crowd, Cx, Outcome, Write};
-use crate::realms::kv::ops;
-use crate::realms::reply::{Reply, Status};
-use crate::state::RealmId;
-use crate::wire::protobuf::put_number;
 
 /// Between two commands at the least.
 const PAUSE: Nanos = Nanos(40_000_000);

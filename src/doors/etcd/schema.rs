@@ -1,8 +1,9 @@
 //! etcd's messages as its gateway's JSON has them, and the paths that its calls have there.
 
+use quorate_wire::json::Message;
+use quorate_wire::messages;
+
 use super::calls::Method;
-use crate::messages;
-use crate::wire::json::Message;
 
 messages! {
     HEADER { 1 cluster_id u64, 2 member_id u64, 3 revision i64, 4 raft_term u64 }

@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
+use quorate_base::Origin;
+use quorate_base::keys;
+use quorate_base::keys::{BadConfig, Listen, Size, bad, per_address};
+use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Worker};
+use quorate_realms::kv::ops::{Allowance, Keep};
+
 use super::metrics::{self, Counts};
 use super::{CALLS, Config, Etcd, Jwt, Passwords, TokenOptions};
-use crate::base::Origin;
-use crate::base::keys::{BadConfig, Listen, Size, bad, per_address};
-use crate::doors::{self, Addresses, Counted, Host, NodeKeys, Places, Worker};
-use crate::keys;
-use crate::realms::kv::ops::{Allowance, Keep};
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
@@ -102,7 +103,7 @@ pub struct Server {
     counts: Mutex<Vec<Arc<Counts>>>,
 }
 
-impl doors::Server for Server {
+impl quorate_door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Etcd;

@@ -4,6 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::Listener;
+use quorate_base::{ConnId, Identity, Nanos};
+use quorate_door::watch::{self, UNREAD_MAX, Watching};
+use quorate_door::{Answer, Cx, LISTS_MAX, Outcome, Stop, Taken};
+use quorate_wire::http2::PREFACE;
+use quorate_wire::protobuf::within;
+use quorate_wire::server::{Event, Server};
+
 use super::ask::{LOGIN, RESOLVE, UNHEARD};
 use super::auth::{self, Certified};
 use super::calls::{Method, Request};
@@ -19,14 +28,6 @@ use super::recipes::{Recipe, left_behind};
 use super::watch::{OF_WATCHES, Told};
 use super::web::Web;
 use super::{Etcd, v2};
-use crate::base::planted::{self, Bug};
-use crate::base::{ConnId, Identity, Nanos};
-use crate::doors::watch::{self, UNREAD_MAX, Watching};
-use crate::doors::{Answer, Cx, LISTS_MAX, Outcome, Stop, Taken};
-use crate::ports::Listener;
-use crate::wire::http2::PREFACE;
-use crate::wire::protobuf::within;
-use crate::wire::server::{Event, Server};
 
 /// A client's message at most, as the reference has it: what a request may have, and half a megabyte.
 const MESSAGE_MAX: usize = 2 << 20;

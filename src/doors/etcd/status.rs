@@ -1,14 +1,15 @@
 //! What operators look at and set: status, alarms, allowance and downgrades.
 
+use quorate_door::{Cx, Write};
+use quorate_realms::kv::ops::{self, Alarm, Allowance, Maintain, alarm};
+use quorate_wire::protobuf::{number_in, put_bytes, put_field, put_message, put_number, within};
+
 use super::ask::sound_reply;
 use super::calls::Method;
 use super::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, Refusal, code, refusal};
 use super::records::{Header, member_id};
 use super::session::Session;
 use super::{VERSION, minor, renewals};
-use crate::doors::{Cx, Write};
-use crate::realms::kv::ops::{self, Alarm, Allowance, Maintain, alarm};
-use crate::wire::protobuf::{number_in, put_bytes, put_field, put_message, put_number, within};
 
 /// Kinds of alarms by their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];

@@ -3,18 +3,19 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_door::watch::{Events, Slice, UNREAD_MAX, Want, Watcher, Watching};
+use quorate_door::{Cx, Level};
+use quorate_realms::kv::ops::{self, KEY_MAX, Record};
+use quorate_realms::reply::{Reply, Status};
+use quorate_wire::protobuf::{
+    Value, fields, number_in, put_bytes, put_message, put_number, put_varint, take_varint,
+};
+
 use super::records::{Header, put_event};
 use super::session::Session;
 use super::{Etcd, ask, grpc};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::doors::watch::{Events, Slice, UNREAD_MAX, Want, Watcher, Watching};
-use crate::doors::{Cx, Level};
-use crate::realms::kv::ops::{self, KEY_MAX, Record};
-use crate::realms::reply::{Reply, Status};
-use crate::wire::protobuf::{
-    Value, fields, number_in, put_bytes, put_message, put_number, put_varint, take_varint,
-};
 
 /// A response that may come in parts has no more than this in one.
 const PART: usize = 2 << 20;

@@ -3,6 +3,12 @@
 //!
 //! Such a request is a call like others, with a `Web` beside it that says how its messages are read and written.
 
+use quorate_base::host_of;
+use quorate_door::{Cx, Level, Stop, Taken};
+use quorate_realms::kv::ops;
+use quorate_wire::hpack;
+use quorate_wire::json;
+use quorate_wire::websocket::Heard;
 use serde_json::{Value, json};
 
 use super::ask::{ask_totals, sound_reply};
@@ -17,12 +23,6 @@ use super::session::{PROBE, Session};
 use super::status::Totals;
 use super::v2::V2;
 use super::{CALLS, CALLS_CLEAR, Config, Etcd, VERSION, minor};
-use crate::base::host_of;
-use crate::doors::{Cx, Level, Stop, Taken};
-use crate::realms::kv::ops;
-use crate::wire::hpack;
-use crate::wire::json;
-use crate::wire::websocket::Heard;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";

@@ -1,17 +1,18 @@
 //! Requests that change keys or leases: what the realm is asked to do, and the responses to it.
 
+use quorate_base::planted::{self, Bug};
+use quorate_realms::kv::ops::{
+    self, Compare, Delete, Found, Grant, Guarded, Must, Node, Op, Put, PutRef, Record, Step, TTL_S_MAX,
+    TXN_MAX, Target, Txn, flag, reply_flag,
+};
+use quorate_realms::reply::Reply;
+use quorate_wire::protobuf::{Value, fields, put_message, put_number};
+
 use super::grpc::{
     KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, Refusal, TOO_MANY_OPS, VALUE_PROVIDED, code, refusal,
 };
 use super::range::{self, Want, check_key, sound};
 use super::records::{put_record, put_revision};
-use crate::base::planted::{self, Bug};
-use crate::realms::kv::ops::{
-    self, Compare, Delete, Found, Grant, Guarded, Must, Node, Op, Put, PutRef, Record, Step, TTL_S_MAX,
-    TXN_MAX, Target, Txn, flag, reply_flag,
-};
-use crate::realms::reply::Reply;
-use crate::wire::protobuf::{Value, fields, put_message, put_number};
 
 pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Refusal> {
     let mut put = PutRef::default();
@@ -321,11 +322,12 @@ fn put_step(out: &mut Vec<u8>, arm: u64, request: &[u8], step: &Reply<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Rng;
+    use quorate_realms::kv::ops::{RECORD, Write};
+    use quorate_realms::reply::{self, Status};
+    use quorate_wire::protobuf::{put_bytes, put_message};
+
     use super::*;
-    use crate::base::Rng;
-    use crate::realms::kv::ops::{RECORD, Write};
-    use crate::realms::reply::{self, Status};
-    use crate::wire::protobuf::{put_bytes, put_message};
 
     /// Mostly what Kubernetes sends, with a field more or less or a value that differs.
     fn draw(rng: &mut Rng) -> Vec<u8> {

@@ -3,15 +3,16 @@
 //! A client may be gone before its session is there. So the outcome of the command that opens one goes to the door, which ends
 //! the session if its client has disconnected.
 
+use quorate_base::{ConnId, Nanos};
+use quorate_door::{Crowd, Cx, Outcome, Write};
+use quorate_realms::core::{self, Open};
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+
 use super::Native;
 use super::session::{Refusal, Session};
 use super::sessions::Room;
 use super::wire::{self, Fault};
-use crate::base::{ConnId, Nanos};
-use crate::doors::{Crowd, Cx, Outcome, Write};
-use crate::realms::core::{self, Open};
-use crate::realms::reply::{Reply, Status};
-use crate::state::RealmId;
 
 /// Tokens of the door's own writes: one opens a session, another ends one.
 pub const OPENED: u64 = 1;

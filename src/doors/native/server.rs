@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_base::Origin;
+use quorate_base::keys;
+use quorate_base::keys::{BadConfig, per_address};
+use quorate_door::{Addresses, Host, NodeKeys, Places};
+use quorate_realms::core;
+
 use super::sessions::Sessions;
 use super::{LISTENER, Native};
-use crate::base::Origin;
-use crate::base::keys::{BadConfig, per_address};
-use crate::doors::{self, Addresses, Host, NodeKeys, Places};
-use crate::keys;
-use crate::realms::core;
 
 keys! {
     /// What an operator says to the native door.
@@ -42,7 +43,7 @@ pub struct Server {
     sessions: Arc<Sessions>,
 }
 
-impl doors::Server for Server {
+impl quorate_door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Native;

@@ -4,18 +4,18 @@ use std::fmt::Display;
 use std::io::Write as _;
 use std::net::IpAddr;
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_door::watch::{self, Events, Slice, UNREAD_MAX, Want, Watcher, Watching};
+use quorate_door::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
+use quorate_realms::kv;
+use quorate_realms::kv::ops::{self, Guarded, Record};
+use quorate_realms::reply::{self, Reply, Status};
+use quorate_state::RealmId;
 use rkyv::rancor::Failure;
 
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::doors::native::Native;
-use crate::doors::native::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
-use crate::doors::watch::{self, Events, Slice, UNREAD_MAX, Want, Watcher, Watching};
-use crate::doors::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
-use crate::realms::kv;
-use crate::realms::kv::ops::{self, Guarded, Record};
-use crate::realms::reply::{self, Reply, Status};
-use crate::state::RealmId;
+use crate::Native;
+use crate::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
 
 /// Small: there are many idle ones.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// Sessions whose time has run out that one new session forgets: more than it adds.
 const FORGOTTEN: usize = 4;

@@ -1,6 +1,6 @@
 //! Auth packets: what a client shows, and which id that makes.
 
-use crate::realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::acl::{OwnIds, Scheme};
 
 /// What became of an auth packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
+use quorate_base::ConnId;
+use quorate_door::{Addresses, Seen};
+
 use super::conn_stats::{ConnStats, Count};
 use super::lists::{Dump, Lists};
 use super::locals::Register;
-use crate::base::ConnId;
-use crate::doors::{Addresses, Seen};
 
 /// What this node is at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

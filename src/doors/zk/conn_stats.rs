@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::realms::tree::ops::op;
+use quorate_realms::tree::ops::op;
 
 /// Written by one lane, read by anybody.
 #[derive(Debug, Default)]

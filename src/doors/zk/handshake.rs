@@ -1,13 +1,14 @@
 //! From the first frame to an open session: a new one, or one that comes back from elsewhere.
 
+use quorate_door::{Cx, Write};
+use quorate_realms::tree::LEVEL;
+use quorate_realms::tree::jute::Reader;
+use quorate_realms::tree::ops::kind;
+use quorate_state::RealmId;
+
 use super::locals::Locals;
 use super::session::{Phase, Session};
 use super::{Zk, silence, wire};
-use crate::doors::{Cx, Write};
-use crate::realms::tree::LEVEL;
-use crate::realms::tree::jute::Reader;
-use crate::realms::tree::ops::kind;
-use crate::state::RealmId;
 
 impl Session {
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {

@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_base::{Nanos, NodeId};
+use quorate_door::{Cx, Level, Write};
+use quorate_realms::tree::LEVEL;
+use quorate_realms::tree::jute::Reader;
+use quorate_realms::tree::ops::{Change, Part, Parts, kind, op};
+use quorate_realms::tree::read::{Query, own};
+use quorate_state::RealmId;
+
 use super::Zk;
 use super::session::Session;
-use crate::base::{Nanos, NodeId};
-use crate::doors::{Cx, Level, Write};
-use crate::realms::tree::LEVEL;
-use crate::realms::tree::jute::Reader;
-use crate::realms::tree::ops::{Change, Part, Parts, kind, op};
-use crate::realms::tree::read::{Query, own};
-use crate::state::RealmId;
 
 /// Who knows a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,14 +1,15 @@
 //! Who a connection speaks for: auth packets, SASL, and what a server may demand before it serves anybody.
 
+use quorate_base::Nanos;
+use quorate_realms::tree::acl::Scheme;
+use quorate_realms::tree::jute::{Reader, Write as _};
+use quorate_realms::tree::ops::code;
+
 use super::Zk;
 use super::auth::{self, Login};
 use super::refusals::tell;
 use super::sasl::{Proven, challenge};
 use super::session::Session;
-use crate::base::Nanos;
-use crate::realms::tree::acl::Scheme;
-use crate::realms::tree::jute::{Reader, Write as _};
-use crate::realms::tree::ops::code;
 
 impl Session {
     /// Of the schemes that the operator demands it has shown one.

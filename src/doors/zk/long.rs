@@ -6,13 +6,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
+use quorate_door::{Cx, LISTS_MAX};
+use quorate_realms::tree::Picture;
+use quorate_realms::{Flow, Mark};
+
 use super::session::Session;
 use super::watches::{Kind, mode};
 use super::{Zk, wire};
-use crate::base::planted::{self, Bug};
-use crate::doors::{Cx, LISTS_MAX};
-use crate::realms::tree::Picture;
-use crate::realms::{Flow, Mark};
 
 /// Those of one connection, the oldest first, if there are any: few ever have one.
 pub(super) type Longs = Option<Box<VecDeque<Long>>>;

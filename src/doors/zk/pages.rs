@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::Right;
 use serde_json::{Map, Value, json};
 
 use super::Config;
 use super::board::{Board, Mode};
 use super::lists::{Dump, Paths};
 use super::words::{VERSION, monitor, rounded};
-use crate::base::Right;
 
 /// Every command with its short names, and the right that it takes. Names of nodes are data; a session's id is all that it
 /// takes to come back as that session.

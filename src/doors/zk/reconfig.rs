@@ -3,17 +3,18 @@
 //! The state says who the members are and whether this client may change them, the leader does it, and the reply is
 //! `/zookeeper/config` once that shows it. Meanwhile nothing else of the connection is under way.
 
+use quorate_base::{MEMBERS_MAX, MemberChange, Nanos, Seat, Verdict};
+use quorate_door::{Answer, Crowd, Cx, Level};
+use quorate_realms::tree::config;
+use quorate_realms::tree::jute::Reader;
+use quorate_realms::tree::ops::code;
+use quorate_realms::tree::read::{Query, own};
+use quorate_realms::tree::servers::Server;
+use quorate_state::RealmId;
+
 use super::refusals::tell;
 use super::session::Session;
 use super::{Zk, wire};
-use crate::base::{MEMBERS_MAX, MemberChange, Nanos, Seat, Verdict};
-use crate::doors::{Answer, Crowd, Cx, Level};
-use crate::realms::tree::config;
-use crate::realms::tree::jute::Reader;
-use crate::realms::tree::ops::code;
-use crate::realms::tree::read::{Query, own};
-use crate::realms::tree::servers::Server;
-use crate::state::RealmId;
 
 /// For the leader to carry it out. Pings wait behind it, and a client gives up on a server after two thirds of its session's
 /// timeout.
@@ -224,9 +225,10 @@ impl Zk {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::NodeId;
+    use quorate_realms::tree::jute::Write as _;
+
     use super::*;
-    use crate::base::NodeId;
-    use crate::realms::tree::jute::Write as _;
 
     const THREE: &str =
         "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.3=c:1:1:participant\n";

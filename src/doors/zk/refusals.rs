@@ -1,11 +1,12 @@
 //! What is refused at this door, for the audit.
 
+use quorate_base::{ANYBODY, Nanos};
+use quorate_observe::Act;
+use quorate_realms::tree::acl::{Ids, Scheme, noted};
+use quorate_realms::tree::ops::{code, op};
+
 use super::Zk;
 use super::session::Session;
-use crate::base::{ANYBODY, Nanos};
-use crate::observe::Act;
-use crate::realms::tree::acl::{Ids, Scheme, noted};
-use crate::realms::tree::ops::{code, op};
 
 impl Zk {
     /// `kind` is an operation or a way to log in, `of` what it was tried on.

@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_base::keys;
+use quorate_base::keys::{BadConfig, Listen, bad};
+use quorate_base::{Nanos, Origin, Right};
+use quorate_door::{Host, NodeKeys, Page, Places, Seen};
+use quorate_observe::Text;
+use quorate_realms::tree::Settings;
+use quorate_realms::tree::acl::Scheme;
+
 use super::sasl::Users;
 use super::{Board, Config, FRAME_LIMIT, IN_TLS, Locals, PLAIN, Zk, jaas, pages};
-use crate::base::keys::{BadConfig, Listen, bad};
-use crate::base::{Nanos, Origin, Right};
-use crate::doors::{self, Host, NodeKeys, Page, Places, Seen};
-use crate::keys;
-use crate::observe::Text;
-use crate::realms::tree::Settings;
-use crate::realms::tree::acl::Scheme;
 
 keys! {
     /// What an operator says to the ZooKeeper door.
@@ -144,7 +145,7 @@ pub struct Server {
     users: Option<Arc<Users>>,
 }
 
-impl doors::Server for Server {
+impl quorate_door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Zk;

@@ -8,6 +8,17 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
+use quorate_realms::tree::LEVEL;
+use quorate_realms::tree::acl::{Ids, OwnIds, Scheme};
+use quorate_realms::tree::jute::Malformed;
+use quorate_realms::tree::ops::{code, kind, op};
+use quorate_realms::tree::read::{Query, own};
+use quorate_state::RealmId;
+
 use super::conn_stats::{Answered, ConnStats};
 use super::locals::{RISEN, Scope};
 use super::long::Longs;
@@ -15,16 +26,6 @@ use super::reconfig::Reconfig;
 use super::sort::{Class, Sort, check, class_of, is_list, is_table, watched_path};
 use super::watches::{Kind, mode};
 use super::{Zk, silence, tables, wire, words};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::doors::watch::UNREAD_MAX;
-use crate::doors::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
-use crate::realms::tree::LEVEL;
-use crate::realms::tree::acl::{Ids, OwnIds, Scheme};
-use crate::realms::tree::jute::Malformed;
-use crate::realms::tree::ops::{code, kind, op};
-use crate::realms::tree::read::{Query, own};
-use crate::state::RealmId;
 
 /// How long a connection may take until its session is open.
 const HANDSHAKE: Nanos = Nanos(10_000_000_000);

@@ -1,8 +1,8 @@
 //! Requests by their kind: whether a record is what its code says, and what may be under way beside what.
 
-use crate::realms::tree::acl::{self, Ids};
-use crate::realms::tree::jute::{Malformed, Reader};
-use crate::realms::tree::ops::{Change, Part, Parts, Watched, op};
+use quorate_realms::tree::acl::{self, Ids};
+use quorate_realms::tree::jute::{Malformed, Reader};
+use quorate_realms::tree::ops::{Change, Part, Parts, Watched, op};
 
 /// What may be under way together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

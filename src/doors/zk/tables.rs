@@ -2,14 +2,15 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::planted::{self, Bug};
+use quorate_door::Cx;
+use quorate_realms::tree::jute::{Reader, Write, strings};
+use quorate_realms::tree::ops::{code, op};
+use quorate_realms::tree::read::event;
+
 use super::session::Session;
 use super::watches::{Kind, mode};
 use super::{Zk, wire};
-use crate::base::planted::{self, Bug};
-use crate::doors::Cx;
-use crate::realms::tree::jute::{Reader, Write, strings};
-use crate::realms::tree::ops::{code, op};
-use crate::realms::tree::read::event;
 
 /// Watches that are set anew at a time.
 const PIECE: usize = 500;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::ConnId;
-use crate::realms::tree::paths;
+use quorate_base::ConnId;
+use quorate_realms::tree::paths;
 
 /// How a path is watched; several may hold at once.
 pub mod mode {
@@ -464,7 +464,7 @@ mod tests {
     /// Against a plain list of registrations, by chance.
     #[test]
     fn tables_agree_with_a_list() {
-        let mut rng = crate::base::Rng::new(5);
+        let mut rng = quorate_base::Rng::new(5);
         let (mut watches, mut list) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
         for _ in 0..20_000 {
             let (data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);

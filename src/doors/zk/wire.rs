@@ -1,6 +1,6 @@
 //! Frames, handshake, headers and events of ZooKeeper's protocol. The records of operations are the realm's.
 
-use crate::realms::tree::jute::{self, Reader, Write};
+use quorate_realms::tree::jute::{self, Reader, Write};
 
 /// Bytes of a frame's body at most, unless the operator says otherwise: the reference's limit.
 pub const FRAME_MAX: u32 = 0xf_ffff;

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
+use quorate_base::date;
+use quorate_observe::Text;
+use quorate_pipeline::parcel::{Answer, Status};
+use quorate_tls::Shown;
 use serde_json::json;
 
-use crate::base::date;
-use crate::drive::admin::members;
-use crate::observe::Text;
-use crate::pipeline::parcel::{Answer, Status};
-use crate::tls::Shown;
+use crate::admin::members;
 
 /// A node that calls itself ready may be this many batches behind.
 const READY_LAG: u64 = 100;
@@ -308,9 +308,10 @@ pub fn ends(text: &mut Text, certificates: &[Shown]) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{Index, NodeId};
+    use quorate_pipeline::parcel::RoomStatus;
+
     use super::*;
-    use crate::base::{Index, NodeId};
-    use crate::pipeline::parcel::RoomStatus;
 
     fn asked(text: &str) -> Request {
         parse(text.as_bytes(), 1000).unwrap().unwrap().0
@@ -365,7 +366,7 @@ mod tests {
         assert!(removed.code == 503 && removed.body.contains("removed"));
         assert_eq!(readyz(Ok(Status { halted: Some("disk".into()), ..led.clone() })).code, 503);
         assert_eq!(readyz(Err("gone".into())).code, 503);
-        let counts = crate::replica::Counts { bad_supers: 1, ..Default::default() };
+        let counts = quorate_replica::Counts { bad_supers: 1, ..Default::default() };
         let body = status(Ok(Status { counts, ..led }), &Files::default()).body;
         assert!(
             body.contains("\"bad_supers\":1") && body.contains("\"lag\":50") && body.contains("\"leader\":2"),

@@ -21,7 +21,7 @@ macro_rules! files {
                 $($path => $name,)*
                 _ => return None,
             };
-            std::fs::read_to_string(format!("{}/src/drive/admin/board/{name}", env!("CARGO_MANIFEST_DIR"))).ok()
+            std::fs::read_to_string(format!("{}/admin/board/{name}", env!("CARGO_MANIFEST_DIR"))).ok()
         }
     };
 }

@@ -3,8 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use quorate_base::Right;
+
 use super::answer::Request;
-use crate::base::Right;
 
 /// Returns why a request is refused: because another site's page has made it, or because this door's own pages may not change
 /// anything (`writes`).

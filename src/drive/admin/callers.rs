@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::zip;
+use quorate_base::Nanos;
+use quorate_pipeline::edge::{Cost, Errand, Listed, Roster};
+use quorate_pipeline::lane::Bell;
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
 use super::House;
 use super::answer::Reply;
-use crate::base::Nanos;
-use crate::drive::clock;
-use crate::pipeline::edge::{Cost, Errand, Listed, Roster};
-use crate::pipeline::lane::Bell;
+use crate::clock;
 
 /// The most rows that a page shows, and that a lane lists.
 const ROWS: usize = 200;

@@ -1,12 +1,13 @@
 //! The requests that the admin door takes, and the right that each needs.
 
-use crate::base::{NodeId, Right, Step};
-use crate::doors::{Mortal, Servers};
-use crate::drive::admin::answer::{Reply, Request};
-use crate::drive::admin::endings::Ending;
-use crate::drive::admin::{board, callers, members};
-use crate::pipeline::edge::Cost;
-use crate::pipeline::parcel::Ask;
+use quorate_base::{NodeId, Right, Step};
+use quorate_doors::{Mortal, Servers};
+use quorate_pipeline::edge::Cost;
+use quorate_pipeline::parcel::Ask;
+
+use crate::admin::answer::{Reply, Request};
+use crate::admin::endings::Ending;
+use crate::admin::{board, callers, members};
 
 /// A request, parsed.
 #[derive(Debug)]
@@ -181,13 +182,13 @@ pub fn find<'a>(request: &'a Request, doors: &Servers) -> Result<Found<'a>, Repl
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drive::admin::answer::parse;
+    use crate::admin::answer::parse;
 
     fn shown(line: &str) -> String {
         let text = format!("{line} HTTP/1.1\r\n\r\n");
         let request = parse(text.as_bytes(), 1000).unwrap().unwrap().0;
         let config = crate::config::Args::default().check(1).unwrap();
-        let host = crate::drive::start::host(1);
+        let host = crate::start::host(1);
         let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();
         match find(&request, &doors).and_then(Found::route) {
             Err(reply) => reply.code.to_string(),

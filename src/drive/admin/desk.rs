@@ -3,14 +3,14 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use quorate_base::ConnId;
+use quorate_pipeline::lane::{Bell, Rx, Tx, lane_with_bell};
+use quorate_pipeline::peer::{self, Asked};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::porch::Porch;
-use crate::base::ConnId;
-use crate::drive::bell::Doorbell;
-use crate::pipeline::lane::{Bell, Rx, Tx, lane_with_bell};
-use crate::pipeline::peer::{self, Asked};
+use crate::bell::Doorbell;
 
 /// The most questions at once. Each node with an open dashboard asks one per second.
 const PLACES: usize = 32;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_base::{ConnId, NodeId};
+use quorate_doors::Mortal;
+use quorate_pipeline::edge::Errand;
 use serde_json::json;
 use tokio::time;
 
 use super::House;
 use super::answer::Reply;
-use crate::base::{ConnId, NodeId};
-use crate::doors::Mortal;
-use crate::pipeline::edge::Errand;
 
 /// How long to wait until the command is applied here: the number of checks, and the time between two.
 const LOOKS: u32 = 40;

@@ -1,9 +1,9 @@
 //! Finds problems of a cluster, and says what to do about them. The most serious come first.
 
+use quorate_base::Role;
 use serde_json::{Value, json};
 
 use super::overview::Told;
-use crate::base::Role;
 
 /// Certificates are reported this long before they expire.
 pub const SOON_MS: u64 = 14 * 86_400_000;

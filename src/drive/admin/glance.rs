@@ -3,10 +3,10 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use quorate_base::Nanos;
 use tokio::time;
 
-use crate::base::Nanos;
-use crate::drive::clock;
+use crate::clock;
 
 pub struct Glance<T> {
     /// How long an answer stays valid.

@@ -1,8 +1,7 @@
 //! Parses changes of members that operators order, and formats members for answers.
 
+use quorate_base::{Incarnation, Member, NodeId, Role, Step};
 use serde_json::json;
-
-use crate::base::{Incarnation, Member, NodeId, Role, Step};
 
 pub fn id(text: &str) -> Result<NodeId, String> {
     match text.parse() {

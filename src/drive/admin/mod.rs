@@ -31,17 +31,6 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::task::{LocalSet, spawn_local};
-use tokio::{net, runtime, time};
-
-use crate::base::{Identity, Right, Rights};
-use crate::doors::Servers;
-use crate::drive::again::Refused;
-use crate::drive::bell::Doorbell;
-use crate::drive::dir::Dir;
-use crate::drive::keys::KeyRing;
-use crate::observe::Text;
-
 pub use callers::Callers;
 pub use calls::{CALLS, Call};
 pub use desk::Desk;
@@ -50,7 +39,17 @@ pub use others::Others;
 pub use pace::{Course, Paces};
 use porch::Porch;
 pub use questions::Questions;
+use quorate_base::{Identity, Right, Rights};
+use quorate_doors::Servers;
+use quorate_observe::Text;
 use stream::Stream;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::{net, runtime, time};
+
+use crate::again::Refused;
+use crate::bell::Doorbell;
+use crate::dir::Dir;
+use crate::keys::KeyRing;
 
 /// Writes some of the numbers of `/metrics`.
 pub type Source = Box<dyn Fn(&mut Text) + Send>;
@@ -160,16 +159,18 @@ async fn serve(listener: Option<net::TcpListener>, porch: Rc<Porch>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
-    use crate::config::Args;
-    use crate::drive::start;
-    use crate::pipeline::lane::lane;
-    use crate::pipeline::parcel::{Answer, Ask, Status};
-    use crate::pipeline::peer::Asked;
     use std::io::{Read, Write};
     use std::net::TcpStream;
     use std::sync::atomic::{AtomicBool, Ordering};
+
+    use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
+    use quorate_pipeline::lane::lane;
+    use quorate_pipeline::parcel::{Answer, Ask, Status};
+    use quorate_pipeline::peer::Asked;
+
+    use super::*;
+    use crate::config::Args;
+    use crate::start;
 
     fn get(at: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(at).unwrap();
@@ -187,7 +188,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let source: Source = Box::new(|text: &mut Text| text.gauge("test", "A test.", &[], 17));
-        let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+        let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target")).unwrap();
         let dir = Arc::new(Dir::open(scratch.path()).unwrap());
         let questions = Questions::new(asks, answers, Doorbell::new().unwrap());
         let (rights, refused) = (Rules::new(Rights::Open { certified: false }), Refused::default());

@@ -4,6 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_base::Member;
+use quorate_pipeline::parcel::Ask;
 use serde_json::{Value, json};
 use tokio::time;
 
@@ -11,8 +13,6 @@ use super::House;
 use super::answer::{self, Reply, Request};
 use super::calls::{self, Found, Route};
 use super::endings::Ending;
-use crate::base::Member;
-use crate::pipeline::parcel::Ask;
 
 /// The time limit for the leader to answer another node. Longer changes continue without an answer.
 const PATIENCE: Duration = Duration::from_secs(4);

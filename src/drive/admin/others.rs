@@ -5,14 +5,14 @@ use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::Member;
+use quorate_pipeline::peer::{DirKey, Question, Secrets};
 use serde_json::Value;
 use tokio::task;
 
-use crate::base::Member;
-use crate::drive::clock;
-use crate::drive::keys::KeyRing;
-use crate::drive::question::{Whom, ask};
-use crate::pipeline::peer::{DirKey, Question, Secrets};
+use crate::clock;
+use crate::keys::KeyRing;
+use crate::question::{Whom, ask};
 
 /// The time limit for each step of a question that every open page repeats. Slower members are shown as silent.
 pub const PATIENCE: Duration = Duration::from_secs(1);

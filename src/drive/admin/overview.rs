@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use quorate_base::{Member, NodeId, Role, date, host_of};
 use serde_json::{Value, json};
 
 use super::answer::{self, Files};
@@ -10,8 +11,7 @@ use super::findings::{self, Finding};
 use super::others::PATIENCE;
 use super::pace::gathered;
 use super::{House, hour};
-use crate::base::{Member, NodeId, Role, date, host_of};
-use crate::drive::clock;
+use crate::clock;
 
 /// A member of the newest configuration with its answer, or the reason why there is none.
 pub struct Told {
@@ -233,8 +233,9 @@ fn past(told: &[Told]) -> Vec<u64> {
 
 #[cfg(test)]
 pub mod tests {
+    use quorate_base::Incarnation;
+
     use super::*;
-    use crate::base::Incarnation;
 
     /// The answer of a healthy voter of three, after `spoil` has changed it.
     pub fn told(id: u8, spoil: impl FnOnce(&mut Value)) -> Told {

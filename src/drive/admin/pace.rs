@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use hdrhistogram::Histogram;
+use quorate_observe::Published;
 use serde_json::{Value, json};
 
 use super::hour::Hour;
-use crate::observe::Published;
 
 /// Seconds over which percentiles are taken: enough to include the slowest of a thousand operations on a quiet node, too.
 pub const SPAN: usize = 10;
@@ -134,9 +134,10 @@ pub fn gathered<'a>(all: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Nanos;
+    use quorate_observe::Latency;
+
     use super::*;
-    use crate::base::Nanos;
-    use crate::observe::Latency;
 
     #[test]
     fn what_is_shown_is_of_the_last_seconds_only() {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_doors::{Page, WholePicture};
+use quorate_pipeline::lane::Bell;
+
 use super::House;
 use super::answer::{NOTHING, Reply};
-use crate::doors::{Page, WholePicture};
-use crate::drive::clock;
-use crate::pipeline::lane::Bell;
+use crate::clock;
 
 /// How long to wait until loops have made a page: the number of checks, and the time between two.
 const STEPS: u32 = 200;

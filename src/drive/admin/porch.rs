@@ -8,6 +8,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::ports::File;
+use quorate_base::{ANYBODY, BlockMut, Identity, Index, Nanos, Right, rights};
+use quorate_observe::{Act, Audit, Text, lines};
+use quorate_pipeline::parcel::Status;
+use quorate_pipeline::peer::Asked;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::spawn_local;
@@ -18,12 +23,7 @@ use super::calls::{self, Route};
 use super::glance::Glance;
 use super::guests::{Guests, in_time};
 use super::{House, Stream, board, browsers, callers, desk};
-use crate::base::{ANYBODY, BlockMut, Identity, Index, Nanos, Right, rights};
-use crate::drive::clock;
-use crate::observe::{Act, Audit, Text, lines};
-use crate::pipeline::parcel::Status;
-use crate::pipeline::peer::Asked;
-use crate::ports::File;
+use crate::clock;
 
 /// The longest head, and the longest body, of a request.
 const REQUEST_MAX: usize = 8 << 10;

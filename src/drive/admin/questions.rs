@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::Nanos;
+use quorate_pipeline::lane::{Bell, Rx, Tx};
+use quorate_pipeline::parcel::{Answer, Ask, Status};
 use tokio::time;
 
 use super::glance::Glance;
-use crate::base::Nanos;
-use crate::drive::bell::Doorbell;
-use crate::pipeline::lane::{Bell, Rx, Tx};
-use crate::pipeline::parcel::{Answer, Ask, Status};
+use crate::bell::Doorbell;
 
 /// The time limit for an answer.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -3,12 +3,11 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 
+use quorate_base::Identity;
+use quorate_tls as tls;
 use rustls::{ServerConfig, ServerConnection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::base::Identity;
-use crate::tls;
 
 pub enum Stream {
     Plain(TcpStream),

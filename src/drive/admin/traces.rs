@@ -3,13 +3,13 @@
 //! One word selects the batches, between nodes and over HTTP: `slowest` (of the last hour), `last`, `minute-N` (counted from
 //! 1970) or `batches-N-M`.
 
+use quorate_base::{Index, Nanos};
+use quorate_observe::{Step, Trace, Wanted};
+use quorate_pipeline::parcel::{Answer, Ask};
 use serde_json::{Value, json};
 
 use super::House;
 use super::others::PATIENCE;
-use crate::base::{Index, Nanos};
-use crate::observe::{Step, Trace, Wanted};
-use crate::pipeline::parcel::{Answer, Ask};
 
 /// The most batches in one answer.
 const SHOWN: usize = 10;

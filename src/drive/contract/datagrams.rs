@@ -2,8 +2,9 @@
 
 use std::net::UdpSocket;
 
+use quorate_base::ports::Datagrams;
+
 use super::*;
-use crate::ports::Datagrams;
 
 impl Probe {
     /// Sends every datagram back to its sender. `ask ADDRESS` also sends a question to that address, and the answer goes to the

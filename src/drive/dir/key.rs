@@ -4,9 +4,10 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
+use quorate_pipeline::peer::DirKey;
+
 use super::{Dir, DirError, UNFINISHED, unless_full};
-use crate::drive::serve::random_bytes;
-use crate::pipeline::peer::DirKey;
+use crate::serve::random_bytes;
 
 const KEY: &str = "key";
 

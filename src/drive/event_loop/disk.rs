@@ -7,13 +7,14 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use crate::base::{Block, BlockMut, Nanos, PAGE};
-use crate::drive::dir::{Dir, fault};
-use crate::drive::event_loop::{EventLoop, Ready};
-use crate::drive::kernel::{Done, Request};
-use crate::drive::slow::Slow;
-use crate::pipeline::station::Station;
-use crate::ports::{Disk, DiskEvent, DiskFault, File};
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
+use quorate_base::{Block, BlockMut, Nanos, PAGE};
+use quorate_pipeline::station::Station;
+
+use crate::dir::{Dir, fault};
+use crate::event_loop::{EventLoop, Ready};
+use crate::kernel::{Done, Request};
+use crate::slow::Slow;
 
 /// The longest write that joined blocks make.
 const JOINED_MAX: usize = 1 << 20;

@@ -12,20 +12,20 @@ use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use crate::base::{ConnId, Nanos};
-use crate::drive::bell::Doorbell;
-use crate::drive::clock;
-use crate::drive::datagrams::DatagramSockets;
-use crate::drive::kernel::{Buffers, Done, Kernel, Kind, Open};
-use crate::drive::link_watch::LinkWatch;
-use crate::drive::round::Round;
-use crate::drive::setup::Setup;
-use crate::drive::slow::Slow;
-use crate::observe::LoopCounters;
-use crate::pipeline::station::{Ports, Station};
-use crate::ports::{Datagrams, DiskEvent, Ended, Listener, NetEvent, Turn};
-
+use quorate_base::ports::{Datagrams, DiskEvent, Ended, Listener, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos};
+use quorate_observe::LoopCounters;
+use quorate_pipeline::station::{Ports, Station};
 use sockets::{Phase, Sockets};
+
+use crate::bell::Doorbell;
+use crate::clock;
+use crate::datagrams::DatagramSockets;
+use crate::kernel::{Buffers, Done, Kernel, Kind, Open};
+use crate::link_watch::LinkWatch;
+use crate::round::Round;
+use crate::setup::Setup;
+use crate::slow::Slow;
 
 /// The most turns in a row before the loop polls for events.
 const TURNS: usize = 8;

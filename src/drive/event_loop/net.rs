@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
-use crate::base::{ConnId, Nanos};
-use crate::drive::event_loop::sockets::{Party, Phase};
-use crate::drive::event_loop::{EventLoop, Ready};
-use crate::drive::kernel::{Buffers, Done, Kind, Request};
-use crate::drive::{clock, socket};
-use crate::pipeline::station::Station;
-use crate::ports::{Datagrams, Ended, Listener, Net, NetEvent};
+use quorate_base::ports::{Datagrams, Ended, Listener, Net, NetEvent};
+use quorate_base::{ConnId, Nanos};
+use quorate_pipeline::station::Station;
+
+use crate::event_loop::sockets::{Party, Phase};
+use crate::event_loop::{EventLoop, Ready};
+use crate::kernel::{Buffers, Done, Kind, Request};
+use crate::{clock, socket};
 
 /// The most time for a closed connection to send its last bytes and to be closed by the peer.
 const LINGER: Nanos = Nanos(2_000_000_000);

@@ -5,10 +5,11 @@
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use crate::base::ConnId;
-use crate::drive::setup::PEERS_MAX;
-use crate::drive::socket::RawAddr;
-use crate::ports::Ended;
+use quorate_base::ConnId;
+use quorate_base::ports::Ended;
+
+use crate::setup::PEERS_MAX;
+use crate::socket::RawAddr;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Phase {

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use io_uring::IoUring;
 use io_uring::types::BufRingEntry;
-
-use crate::base::PAGE;
+use quorate_base::PAGE;
 
 /// The id of the buffer group. Each ring has only this one.
 pub const GROUP: u16 = 0;

@@ -9,13 +9,13 @@ mod workers;
 use std::io;
 use std::os::fd::RawFd;
 
-use crate::base::Nanos;
-use crate::drive::setup::Setup;
-use crate::drive::socket::RawAddr;
-
-pub use self::ring::{Ring, extras, footprint, probe};
 pub use buffers::Buffers;
 pub use poll::Poll;
+use quorate_base::Nanos;
+
+pub use self::ring::{Ring, extras, footprint, probe};
+use crate::setup::Setup;
+use crate::socket::RawAddr;
 
 /// The kind of request that a completion belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,6 +6,8 @@ use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::slice;
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_observe::LoopCounters;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::{Errno, ioctl_fionbio};
@@ -14,10 +16,8 @@ use rustix::net::{RecvFlags, SendFlags, SocketFlags, accept_with, recv, send, so
 use super::buffers::{BUFFER, Buffers};
 use super::workers::{Job, Workers};
 use super::{Done, Kernel, Kind, Request, tag, untag};
-use crate::base::Nanos;
-use crate::drive::setup::Setup;
-use crate::drive::socket;
-use crate::observe::LoopCounters;
+use crate::setup::Setup;
+use crate::socket;
 
 /// The most connections accepted from one listener in a row.
 const ACCEPTS: usize = 8;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use quorate_base::Nanos;
+use quorate_observe::LoopCounters;
 
 use super::buffers::{Buffers, GROUP};
 use super::{Done, Kernel, Kind, Request, tag, untag};
-use crate::base::Nanos;
-use crate::drive::bell::Doorbell;
-use crate::drive::setup::Setup;
-use crate::observe::LoopCounters;
+use crate::bell::Doorbell;
+use crate::setup::Setup;
 
 /// The length of the submission queue. A full queue costs an extra system call; a turn over 200 connections fits.
 const SUBMISSIONS: u32 = 256;
@@ -245,8 +245,9 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
+    use quorate_pipeline::lane::Bell;
+
     use super::*;
-    use crate::pipeline::lane::Bell;
 
     #[test]
     fn a_send_without_room_at_its_receiver_hardly_delays_what_comes_next() {

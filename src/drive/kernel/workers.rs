@@ -7,11 +7,11 @@ use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
+use quorate_pipeline::lane::Bell;
 use rustix::io::{Errno, pread, pwrite, pwritev};
 
 use super::{Done, Kind, Request};
-use crate::drive::bell::Doorbell;
-use crate::pipeline::lane::Bell;
+use crate::bell::Doorbell;
 
 /// A snapshot has four writes under way. The other threads serve the log, which then need not wait for them.
 const COUNT: usize = 8;

@@ -1,7 +1,8 @@
 //! Logs on each node when an alarm of the kv realm is raised, and when it is lifted.
 
+use quorate_realms::kv::ops::{Alarm, alarm};
+
 use super::Apply;
-use crate::realms::kv::ops::{Alarm, alarm};
 
 impl Apply {
     /// Called when all known batches are applied, so that a start does not log old alarms again.

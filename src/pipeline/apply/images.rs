@@ -1,13 +1,14 @@
 //! Saves snapshots of the state slice by slice, and replaces the state by a snapshot once that is loaded completely.
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Block, Index, Nanos, Origin};
+use quorate_journal::parcel::Base;
+use quorate_journal::{Batch, flag};
+use quorate_realms::machine::Machine;
+
 use super::{Apply, Cursor};
-use crate::base::planted::{self, Bug};
-use crate::base::{Block, Index, Nanos, Origin};
-use crate::journal::parcel::Base;
-use crate::journal::{Batch, flag};
-use crate::pipeline::parcel::ApplyOut;
-use crate::pipeline::snapshots::{Loading, Saving};
-use crate::realms::machine::Machine;
+use crate::parcel::ApplyOut;
+use crate::snapshots::{Loading, Saving};
 
 /// The log above the snapshot, as it was found at the start.
 #[derive(Debug, Default)]

@@ -3,15 +3,16 @@
 
 use std::sync::{Arc, Weak};
 
+use quorate_base::Index;
+use quorate_base::planted::{self, Bug};
+use quorate_realms::tree::Picture;
+use quorate_realms::{Flow, Mark, reply};
+use quorate_state::RealmId;
+use quorate_state::table::KEYS_AHEAD;
+
 use super::Apply;
-use crate::base::Index;
-use crate::base::planted::{self, Bug};
-use crate::pipeline::parcel::{Answers, EdgeOut, Reads};
-use crate::pipeline::reads_after::ReadsAfter;
-use crate::realms::tree::Picture;
-use crate::realms::{Flow, Mark, reply};
-use crate::state::RealmId;
-use crate::state::table::KEYS_AHEAD;
+use crate::parcel::{Answers, EdgeOut, Reads};
+use crate::reads_after::ReadsAfter;
 
 /// Records that one turn looks at for reads: half a millisecond of them.
 pub const VISITS: usize = 5_000;

@@ -1,17 +1,18 @@
 //! Tests the stage between lanes whose other ends the test holds.
 
+use quorate_base::{Chain, ClusterId, Epoch};
+use quorate_journal::Builder;
+use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
+use quorate_realms::tree::acl::{self, OwnIds};
+use quorate_realms::tree::jute::Write as _;
+use quorate_realms::tree::ops::{kind, op};
+use quorate_realms::tree::read::Query;
+use quorate_realms::{Flow, Mark, core};
+use quorate_state::RealmId;
+
 use super::*;
-use crate::base::{Chain, ClusterId, Epoch};
-use crate::journal::Builder;
-use crate::pipeline::lane::lane;
-use crate::pipeline::parcel::ReadItem;
-use crate::realms::kv::ops::{Op, Put, WRITE, Write};
-use crate::realms::tree::acl::{self, OwnIds};
-use crate::realms::tree::jute::Write as _;
-use crate::realms::tree::ops::{kind, op};
-use crate::realms::tree::read::Query;
-use crate::realms::{Flow, Mark, core};
-use crate::state::RealmId;
+use crate::lane::lane;
+use crate::parcel::ReadItem;
 
 struct World {
     apply: Apply,

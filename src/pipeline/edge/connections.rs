@@ -13,16 +13,17 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::base::{ConnId, Nanos, Origin};
-use crate::doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, place};
-use crate::observe::Seldom;
-use crate::pipeline::edge::counters::Counters;
-use crate::pipeline::edge::doors::Accepted;
-use crate::pipeline::edge::limits::Limits;
-use crate::pipeline::edge::roster::Roster;
-use crate::ports::Net;
 use list::Listing;
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Nanos, Origin};
+use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, place};
+use quorate_observe::Seldom;
 use unsent::Unsent;
+
+use crate::edge::counters::Counters;
+use crate::edge::doors::Accepted;
+use crate::edge::limits::Limits;
+use crate::edge::roster::Roster;
 
 /// The output that one turn writes, where each call of a session counts as `VISIT` bytes: half a millisecond of work.
 const TURN_BYTES: usize = 1 << 20;

@@ -1,6 +1,6 @@
 //! What one edge lane counts, for the metrics page.
 
-use crate::counters;
+use quorate_observe::counters;
 
 counters!(
     /// What one edge lane has done since the start, and how full it is.

@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::base::{ConnId, Identity};
-use crate::doors::{Crowd, Cx, Link, NOBODY, OneOf};
-use crate::pipeline::edge::connections::Connections;
-use crate::ports::Listener;
+use quorate_base::ports::Listener;
+use quorate_base::{ConnId, Identity};
+use quorate_doors::{Crowd, Cx, Link, NOBODY, OneOf};
+
+use crate::edge::connections::Connections;
 
 /// A new connection: its listener, its remote address, and the identity that its certificate has proved.
 pub struct Accepted {

@@ -1,6 +1,6 @@
 //! Limits for the memory that clients may take of an edge.
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// What one connection may hold, and how many there may be.
 #[derive(Clone, Copy, Debug)]

@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::base::{ConnId, Nanos, Origin};
-use crate::doors::{Bounds, Doors};
-use crate::pipeline::edge::{Edge, Lanes, Limits};
-use crate::pipeline::lane::{Rx, Tx, lane};
-use crate::pipeline::parcel::{Answers, Changes, EdgeIn, EdgeOut, Outcomes, Reads};
-use crate::pipeline::reads_after::ReadsAfter;
-use crate::ports::{Datagrams, Ended, Listener, Net, NetEvent, Turn};
-use crate::realms::machine::{Applied, Machine};
-use crate::realms::{Effects, Stamp, reply};
-use crate::state::{Command, RealmId};
+use quorate_base::ports::{Datagrams, Ended, Listener, Net, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos, Origin};
+use quorate_doors::{Bounds, Doors};
+use quorate_realms::machine::{Applied, Machine};
+use quorate_realms::{Effects, Stamp, reply};
+use quorate_state::{Command, RealmId};
+
+use crate::edge::{Edge, Lanes, Limits};
+use crate::lane::{Rx, Tx, lane};
+use crate::parcel::{Answers, Changes, EdgeIn, EdgeOut, Outcomes, Reads};
+use crate::reads_after::ReadsAfter;
 
 /// What the edge has requested from its network. Each slot is used once.
 #[derive(Debug, Default)]

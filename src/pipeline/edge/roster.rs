@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::base::ConnId;
-use crate::doors::{Client, Write};
+use quorate_base::ConnId;
+use quorate_doors::{Client, Write};
 
 /// How connections are compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

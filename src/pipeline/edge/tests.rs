@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use super::rig::{Rig, conn as at};
-use super::*;
-use crate::base::{BootCount, Index, NodeId};
-use crate::doors::native::{
+use quorate_base::ports::Ended;
+use quorate_base::{BootCount, Index, NodeId};
+use quorate_doors::native::{
     self,
     wire::{self, Ask, Front, Hello, Say},
 };
-use crate::doors::{Write, zk};
-use crate::ports::Ended;
-use crate::realms::kv::ops::{Op, Put, Query, Range};
-use crate::state::Command;
+use quorate_doors::{Write, zk};
+use quorate_realms::kv::ops::{Op, Put, Query, Range};
+use quorate_state::Command;
+
+use super::rig::{Rig, conn as at};
+use super::*;
 
 /// The rig, and output that clients have received but the test has not read.
 struct World {
@@ -182,7 +183,7 @@ fn without_permits_a_connection_waits_and_goes_on() {
     w.turn();
     assert_eq!(w.intake().unwrap().count, 2);
     assert_eq!(w.net.paused.get(&0), Some(&true));
-    let bytes = 2 * crate::state::command::size_of_command(put(b"x").len());
+    let bytes = 2 * quorate_state::command::size_of_command(put(b"x").len());
     assert_eq!(w.gauges(), (2, 2, bytes as u64, 0, 2));
     w.turn();
     assert!(w.intake().is_none(), "nothing enters without a permit");

@@ -3,12 +3,13 @@
 
 use std::mem;
 
-use super::Order;
-use crate::base::{
+use quorate_base::{
     Incarnation, Index, Member, MemberChange, Membership, Nanos, NodeId, Role, Seat, Step, Verdict,
 };
-use crate::pipeline::parcel::EdgeOut;
-use crate::replica::{Msg, Progress, Refusal};
+use quorate_replica::{Msg, Progress, Refusal};
+
+use super::Order;
+use crate::parcel::EdgeOut;
 
 /// How long the leader waits for conditions that take only a moment: a learner that reports to be ready may still lack its last
 /// batches, and a new voter's vote may not be committed yet.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::base::{Nanos, PAGE};
-use crate::journal::{BATCH_HEAD, Builder, flag};
-use crate::pipeline::order::{Order, Piece};
-use crate::pipeline::parcel::{EdgeOut, Intake};
-use crate::realms::refuse;
-use crate::replica::Msg;
-use crate::state::Command;
+use quorate_base::{Nanos, PAGE};
+use quorate_journal::{BATCH_HEAD, Builder, flag};
+use quorate_realms::refuse;
+use quorate_replica::Msg;
+use quorate_state::Command;
+
+use crate::order::{Order, Piece};
+use crate::parcel::{EdgeOut, Intake};
 
 /// The longest that a small batch waits for more commands.
 const GATHER: Nanos = Nanos(1_000_000);
@@ -205,10 +206,11 @@ fn drop_command(rest: &mut &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{BootCount, NodeId, Origin};
+    use quorate_journal::BATCH_MAX;
+    use quorate_state::Envelope;
+
     use super::*;
-    use crate::base::{BootCount, NodeId, Origin};
-    use crate::journal::BATCH_MAX;
-    use crate::state::Envelope;
 
     /// Clients with one write at a time each: two of them never wait for each other, the third does.
     #[test]

@@ -3,18 +3,19 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId, Origin, PAGE, Role, Step};
-use crate::journal::parcel::StoreIn;
-use crate::journal::{Batch, BatchHead, flag};
-use crate::observe::{Published, Trace};
-use crate::pipeline::order::digests::Verdict;
-use crate::pipeline::order::{FOR_APPLY, Order, OrderLimits, Piece, StageSpans};
-use crate::pipeline::parcel::{Answer, ApplyIn, EdgeOut, Member, Standing};
-use crate::pipeline::peer::{PeerIn, Roll};
-use crate::realms::core;
-use crate::replica::{self, Effect, Msg};
-use crate::state::{Envelope, RealmId};
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId, Origin, PAGE, Role, Step};
+use quorate_journal::parcel::StoreIn;
+use quorate_journal::{Batch, BatchHead, flag};
+use quorate_observe::{Published, Trace};
+use quorate_realms::core;
+use quorate_replica::{self as replica, Effect, Msg};
+use quorate_state::{Envelope, RealmId};
+
+use crate::order::digests::Verdict;
+use crate::order::{FOR_APPLY, Order, OrderLimits, Piece, StageSpans};
+use crate::parcel::{Answer, ApplyIn, EdgeOut, Member, Standing};
+use crate::peer::{PeerIn, Roll};
 
 /// Log reads in flight for apply at a time. Together they are half of what is read ahead.
 const FETCHES: usize = 8;
@@ -291,7 +292,7 @@ impl Order {
     /// The members of the current configuration. A learner that will vote as soon as it has caught up is shown as a voter.
     pub(super) fn members(&self) -> Vec<Member> {
         let planned = &self.replica.config().plan.steps;
-        let member = |member: &crate::base::Member| Member {
+        let member = |member: &quorate_base::Member| Member {
             node: member.id,
             votes: member.role == Role::Voter || planned.contains(&Step::Voter { id: member.id }),
             address: member.address.clone(),
@@ -368,8 +369,8 @@ fn trace(batch: &Batch, leads: bool) -> Trace {
     Trace { index, epoch, wall_ms, commands: count, bytes: length, leads, ..Trace::default() }
 }
 
-impl From<Result<(), crate::replica::Refusal>> for Answer {
-    fn from(result: Result<(), crate::replica::Refusal>) -> Answer {
+impl From<Result<(), quorate_replica::Refusal>> for Answer {
+    fn from(result: Result<(), quorate_replica::Refusal>) -> Answer {
         match result {
             Ok(()) => Answer::Done,
             Err(refusal) => Answer::Refused(refusal.to_string()),

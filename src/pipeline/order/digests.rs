@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Index, NodeId};
+use quorate_base::{Index, NodeId};
 
 /// For how many indexes digests are remembered.
 const KEPT: usize = 64;

@@ -1,10 +1,11 @@
 //! Chooses the snapshot that the state is loaded from.
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_journal::parcel::{Base, StoreIn};
+
 use super::Order;
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::journal::parcel::{Base, StoreIn};
-use crate::pipeline::parcel::ApplyIn;
+use crate::parcel::ApplyIn;
 
 impl Order {
     /// Loads the newest snapshot that has not failed to load; the decided batches above it are applied after that. Returns false

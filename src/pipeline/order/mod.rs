@@ -17,21 +17,22 @@ mod status;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::base::planted::{self, Bug};
-use crate::base::{Epoch, Index, MemberId, Nanos, NodeId, Origin};
-use crate::journal::Params;
-use crate::journal::parcel::{Base, StoreIn, StoreOut};
-use crate::observe::{Repeats, Spans, Traces};
-use crate::pipeline::lane::{self, Rx, Tx};
-use crate::pipeline::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
-use crate::pipeline::peer::{PeerIn, PeerOut};
-use crate::pipeline::volume::Volume;
-use crate::ports::Turn;
-use crate::replica::{Effect, Met, Msg, PART, Replica};
 use changes::{Asked, Asker};
 use digests::Digests;
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::Turn;
+use quorate_base::{Epoch, Index, MemberId, Nanos, NodeId, Origin};
+use quorate_journal::Params;
+use quorate_journal::parcel::{Base, StoreIn, StoreOut};
+use quorate_observe::{Repeats, Spans, Traces};
+use quorate_replica::{Effect, Met, Msg, PART, Replica};
 use reads::WaitingReads;
 use snapshots::Snapshots;
+
+use crate::lane::{self, Rx, Tx};
+use crate::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
+use crate::peer::{PeerIn, PeerOut};
+use crate::volume::Volume;
 
 /// Limits of the order stage. Some depend on the size of the log.
 #[derive(Clone, Copy, Debug)]

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::{BootCount, Nanos};
-use crate::pipeline::parcel::Reads;
+use quorate_base::{BootCount, Nanos};
+
+use crate::parcel::Reads;
 
 /// Sessions and leases that are alive: realm and id.
 type Touches = Vec<(u8, u64)>;
@@ -121,7 +122,7 @@ impl WaitingReads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pipeline::parcel::ReadItem;
+    use crate::parcel::ReadItem;
 
     /// A boot that had used a million tickets once ran into the numbers of the next boot.
     #[test]

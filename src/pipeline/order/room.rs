@@ -1,9 +1,10 @@
 //! Whether the cluster has room for more data. The leader checks this before a command enters the log; `apply` never does, since
 //! disks differ.
 
+use quorate_base::Nanos;
+
 use super::Order;
-use crate::base::Nanos;
-use crate::pipeline::parcel::{ApplyIn, RoomStatus};
+use crate::parcel::{ApplyIn, RoomStatus};
 
 impl Order {
     /// Bytes of state that this disk can hold. 0 means that a write found no room, and only another attempt can show whether

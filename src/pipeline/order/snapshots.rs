@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::{Index, Nanos};
+use quorate_journal::parcel::Base;
+
 use super::OrderLimits;
-use crate::base::{Index, Nanos};
-use crate::journal::parcel::Base;
 
 /// Bytes of log for each byte of the last snapshot, before the next one is due.
 const LOG_PER_SNAPSHOT: u64 = 6;
@@ -116,8 +117,9 @@ impl Snapshots {
 
 #[cfg(test)]
 mod tests {
+    use quorate_journal::Room;
+
     use super::*;
-    use crate::journal::Room;
 
     /// Under the heaviest load, a log on 512 MB was full at times if less than half of it was free when a snapshot began.
     #[test]

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::Nanos;
+use quorate_journal::{Builder, flag};
+use quorate_replica::Progress;
+
 use super::Order;
-use crate::base::Nanos;
-use crate::journal::{Builder, flag};
-use crate::pipeline::parcel::{Answer, Ask, Status};
-use crate::replica::Progress;
+use crate::parcel::{Answer, Ask, Status};
 
 /// A disk that takes so long for a batch is worth a line in the log.
 const SLOW_DISK: Nanos = Nanos(1_000_000_000);

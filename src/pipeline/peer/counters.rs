@@ -1,6 +1,6 @@
 //! What the metrics page shows of the links between nodes.
 
-use crate::counters;
+use quorate_observe::counters;
 
 counters!(
     /// What the links to the other members do.

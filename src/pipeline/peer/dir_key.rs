@@ -1,10 +1,9 @@
 //! The key pair of a data directory. The configuration records its fingerprint: see `replica::keys`.
 
+use quorate_base::Fingerprint;
+use quorate_replica::Signed;
 use ring::digest;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-
-use crate::base::Fingerprint;
-use crate::replica::Signed;
 
 /// Signs for this node. The key never leaves its data directory.
 #[derive(Debug)]

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
+use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
+
 use super::link::{Link, LinkState};
 use super::proof::Nonce;
 use super::questions::{Asked, Asker};
 use super::{GUESTS_MAX, INCARNATIONS_MAX, PeerOut, Peers, members};
-use crate::base::{ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
-use crate::ports::Net;
-use crate::replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
 
 /// A connection that a peer has dialled, and on which it sends.
 #[derive(Debug, Default)]

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::base::{ConnId, Nanos, host_of};
-use crate::replica::Hello;
+use quorate_base::{ConnId, Nanos, host_of};
+use quorate_replica::Hello;
 
 use super::REDIAL;
 

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use quorate_base::ports::{Names, Net};
+use quorate_base::{Identity, Nanos, NodeId};
+
 use super::{Link, PeerOut, Peers, calls};
-use crate::base::{Identity, Nanos, NodeId};
-use crate::ports::{Names, Net};
 
 /// Resolves an address of the configuration, if it is known.
 pub fn find(names: Option<&dyn Names>, address: &str) -> Option<SocketAddr> {

@@ -18,14 +18,14 @@
 
 use std::sync::Arc;
 
+use quorate_base::ports::Net;
+use quorate_base::{ClusterId, ConnId, Fingerprint, Nanos};
+use quorate_replica::{Hello, Signed};
 use ring::hmac;
 
 use super::dir_key::{DirKey, signer};
 use super::secrets::Secrets;
-use crate::base::{ClusterId, ConnId, Fingerprint, Nanos};
-use crate::pipeline::peer::{Inlet, Peers};
-use crate::ports::Net;
-use crate::replica::{Hello, Signed};
+use crate::peer::{Inlet, Peers};
 
 pub type Nonce = [u8; 32];
 
@@ -212,9 +212,10 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, NodeId};
+    use quorate_replica::Standing;
+
     use super::*;
-    use crate::base::{BootCount, Epoch, Incarnation, Index, MemberId, NodeId};
-    use crate::replica::Standing;
 
     fn proofs(secrets: &str, seed: u8) -> Proofs {
         let secrets = Some(Secrets::new(secrets.as_bytes(), false).unwrap());

@@ -15,15 +15,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, NodeId};
+use quorate_observe::Act;
+use quorate_replica::Signed;
+
 use super::dir_key::{DirKey, signer};
 use super::proof::{ANSWER_MAGIC, Nonce};
 use super::secrets::Secrets;
 use super::{Inlet, Peers};
-use crate::base::{ConnId, NodeId};
-use crate::observe::Act;
-use crate::pipeline::lane::{Rx, Tx};
-use crate::ports::Net;
-use crate::replica::Signed;
+use crate::lane::{Rx, Tx};
 
 /// Sent instead of a hello: asks for the members.
 pub const QUESTION: &[u8] = b"quorate:who";

@@ -1,8 +1,9 @@
 //! A node that joins a cluster may know only the members' peer addresses, not the cluster's id or its own. It asks any member for
 //! them, before it can send a hello.
 
+use quorate_base::{ClusterId, Incarnation, Member, Membership};
+
 use super::questions;
-use crate::base::{ClusterId, Incarnation, Member, Membership};
 
 /// The members, as far as this node knows, each with its id, its address, and whether a node has taken its place. This is not
 /// enough to impersonate a member.

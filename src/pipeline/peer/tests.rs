@@ -1,10 +1,11 @@
 //! Tests the stage with a network that only records calls.
 
+use quorate_base::ports::{Datagrams, Listener};
+use quorate_base::{Epoch, Identity, Incarnation, Index, Member, Membership, Role};
+
 use super::questions::QUESTION;
 use super::*;
-use crate::base::{Epoch, Identity, Incarnation, Index, Member, Membership, Role};
-use crate::pipeline::lane::lane;
-use crate::ports::{Datagrams, Listener};
+use crate::lane::lane;
 
 #[derive(Default)]
 struct Wires {

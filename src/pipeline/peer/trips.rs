@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use crate::base::{Epoch, Nanos, NodeId};
-use crate::observe::Buckets;
-use crate::replica::{Append, Msg};
+use quorate_base::{Epoch, Nanos, NodeId};
+use quorate_observe::Buckets;
+use quorate_replica::{Append, Msg};
 
 /// The same as in etcd: from a tenth of a millisecond to three seconds.
 const BOUNDS: &[Nanos] = &{

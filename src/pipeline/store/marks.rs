@@ -1,11 +1,12 @@
 //! Writes the superblock: one generation at a time, its copies one after the other. Changes that come in the meantime are merged;
 //! the last value counts.
 
+use quorate_base::ports::{Disk, File};
+use quorate_base::{Epoch, Index, Membership};
+use quorate_journal::parcel::{Base, Marks};
+use quorate_journal::{Log, Super, Write};
+
 use super::ops::{Op, Ops};
-use crate::base::{Epoch, Index, Membership};
-use crate::journal::parcel::{Base, Marks};
-use crate::journal::{Log, Super, Write};
-use crate::ports::{Disk, File};
 
 #[derive(Debug, Default)]
 pub struct Supers {

@@ -1,10 +1,11 @@
 //! The store's disk operations in flight. A token names a slot and the slot's use, so a stale completion of an earlier use finds
 //! nothing.
 
+use quorate_base::ports::{Disk, File};
+use quorate_base::{Block, Index};
+use quorate_journal::Write;
+
 use super::snapshots::Step;
-use crate::base::{Block, Index};
-use crate::journal::Write;
-use crate::ports::{Disk, File};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {

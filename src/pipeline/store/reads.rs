@@ -1,13 +1,14 @@
 //! Reads batches back for members that lag, and for apply. Every batch is checked against its head in the table. One that fails
 //! twice is damaged, and from then on unknown: it is not served, and waits for an intact copy.
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{Disk, File};
+use quorate_base::{Block, Index, PAGE};
+use quorate_journal::parcel::StoreOut;
+use quorate_journal::{Batch, BatchHead};
+
 use super::Store;
 use super::ops::Op;
-use crate::base::planted::{self, Bug};
-use crate::base::{Block, Index, PAGE};
-use crate::journal::parcel::StoreOut;
-use crate::journal::{Batch, BatchHead};
-use crate::ports::{Disk, File};
 
 /// Adjacent batches are read together, up to this size.
 const READ_MAX: usize = 1 << 20;

@@ -8,12 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_base::{Block, BlockMut, Build, ClusterId, Index, Nanos, PAGE, sum};
+use quorate_journal::parcel::{Ease, StoreIn, StoreOut};
+use quorate_journal::snapshot::{Trailer, whole};
+
 use super::ops::{Op, Ops};
-use crate::base::planted::{self, Bug};
-use crate::base::{Block, BlockMut, Build, ClusterId, Index, Nanos, PAGE, sum};
-use crate::journal::parcel::{Ease, StoreIn, StoreOut};
-use crate::journal::snapshot::{Trailer, whole};
-use crate::ports::{Disk, DiskFault, File};
 
 /// Chunk writes of one file in flight.
 const WRITES_MAX: usize = 4;

@@ -1,9 +1,10 @@
 //! The log's space: segments are created ahead of need, and some are reserved when no more can be created.
 
+use quorate_base::Nanos;
+use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_journal::parcel::StoreOut;
+
 use super::{Op, RETRY, Store};
-use crate::base::Nanos;
-use crate::journal::parcel::StoreOut;
-use crate::ports::{Disk, DiskFault, File};
 
 #[derive(Debug, Default)]
 pub(super) struct Space {

@@ -2,117 +2,17 @@
 
 mod decided;
 mod queue;
+mod recovery;
 mod room;
 
+use quorate_base::ports::File;
+use quorate_base::{Chain, Membership};
+use quorate_journal::parcel::{Base, Marks};
+use quorate_journal::test_disk::Ask;
+use quorate_journal::{Expect, Params};
+
+use super::rig::*;
 use super::*;
-use crate::base::{BootCount, Chain, ClusterId, Incarnation, MemberId, Membership, NodeId, Rng};
-use crate::journal::parcel::{Base, Marks};
-use crate::journal::test_disk::{Ask, Crash, TestDisk};
-use crate::journal::{Builder, Expect, Opened, Params, flag, format, open};
-use crate::pipeline::lane::lane;
-use crate::ports::File;
-
-pub const CLUSTER: ClusterId = ClusterId(0xc1);
-
-/// A store, its disk, and both ends of its lanes.
-pub struct Rig {
-    pub store: Store,
-    pub disk: TestDisk,
-    pub to: Tx<StoreIn>,
-    pub from: Rx<StoreOut>,
-    pub marks: Marks,
-    pub now: Nanos,
-    pub heard: Vec<StoreOut>,
-    pub durable: Index,
-    pub chain: Chain,
-    pub next: Index,
-}
-
-pub fn new_disk(voters: u8, params: &Params) -> TestDisk {
-    let mut disk = TestDisk::default();
-    let me = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-    format(&mut disk, CLUSTER, me, Membership::of_voters(voters), BootCount(0), params).unwrap();
-    disk
-}
-
-pub fn batch(index: Index, prev: Chain, epoch: u64, bytes: usize) -> Batch {
-    let mut builder = Builder::default();
-    builder.push(&vec![index.0 as u8; bytes.next_multiple_of(16)], 1);
-    builder.seal(CLUSTER, Epoch(epoch), index, prev, flag::OPEN, 1, Nanos(2))
-}
-
-impl Rig {
-    pub fn new(disk: TestDisk, params: &Params) -> Rig {
-        Rig::open(disk, params).0
-    }
-
-    pub fn open(mut disk: TestDisk, params: &Params) -> (Rig, crate::journal::Report) {
-        let Opened { marks, log, snapshots, report, .. } =
-            open(&mut disk, params, Expect::default(), 0).unwrap();
-        let last = log.slots().last().and_then(|slot| slot.head);
-        let chain = last.map_or(log.start().chain, |head| head.chain);
-        let (next, durable) = (log.last().next(), log.durable());
-        let (to, store_rx) = lane(64);
-        let (store_tx, from) = lane(64);
-        let store = Store::new(log, snapshots.into_iter().map(File::Snapshot).collect(), store_rx, store_tx);
-        let now = Nanos(1);
-        (Rig { store, disk, to, from, marks, now, heard: Vec::new(), durable, chain, next }, report)
-    }
-
-    pub fn turn(&mut self) {
-        // Twice, with a pause in between, after which an idle store writes its watermark.
-        self.store.turn(self.now, &mut self.disk);
-        self.now = self.now.plus(Nanos::from_millis(10));
-        self.store.turn(self.now, &mut self.disk);
-        while let Some(out) = self.from.take() {
-            if let StoreOut::Durable { upto, .. } = out {
-                self.durable = upto;
-            }
-            self.heard.push(out);
-        }
-    }
-
-    pub fn append(&mut self, epoch: u64, bytes: usize) -> Batch {
-        let batch = batch(self.next, self.chain, epoch, bytes);
-        (self.next, self.chain) = (self.next.next(), batch.chain());
-        self.to.send(StoreIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
-        batch
-    }
-
-    /// Completes one request in flight.
-    pub fn complete(&mut self, nth: usize) {
-        let event = self.disk.complete(nth);
-        self.store.on_disk(self.now, event, &mut self.disk);
-        self.turn();
-    }
-
-    /// Runs until nothing is in flight.
-    pub fn settle(&mut self) {
-        self.turn();
-        while !self.disk.asked.is_empty() {
-            self.complete(0);
-        }
-        self.turn();
-    }
-
-    /// Reads all batches. Below the watermark a start checks only frames: damaged bodies are found only now.
-    pub fn find_damage(&mut self) -> Vec<Index> {
-        self.settle();
-        self.heard.clear();
-        for index in (self.store.log.first().0..self.next.0).map(Index) {
-            self.to.send(StoreIn::Fetch { ticket: 1, from: index, bytes: 1 });
-            self.settle();
-        }
-        let damaged =
-            |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
-        self.heard.iter().filter_map(damaged).collect()
-    }
-
-    pub fn crash(mut self, rng: &mut Rng, how: Crash) -> TestDisk {
-        self.disk.crash(rng, how);
-        self.disk
-    }
-}
 
 #[test]
 fn what_is_appended_is_there_after_a_restart() {
@@ -378,7 +278,7 @@ fn a_watermark_follows_when_the_pipeline_runs_dry() {
     let mut rig = Rig::new(new_disk(3, &params), &params);
     (0..3).for_each(|_| drop(rig.append(1, 100)));
     rig.settle();
-    let found = crate::journal::examine(&mut rig.disk, &params, Expect::default()).unwrap();
+    let found = quorate_journal::examine(&mut rig.disk, &params, Expect::default()).unwrap();
     assert_eq!(found.report.watermark, Index(3));
 }
 
@@ -397,7 +297,7 @@ fn a_store_that_closes_leaves_nothing_above_the_watermark() {
         rig.store.on_disk(rig.now, event, &mut rig.disk); // No time passes.
         rig.store.turn(rig.now, &mut rig.disk);
     }
-    let found = crate::journal::examine(&mut rig.disk, &params, Expect::default()).unwrap();
+    let found = quorate_journal::examine(&mut rig.disk, &params, Expect::default()).unwrap();
     assert_eq!(found.report.watermark, Index(3));
     let place = found.log.place(Index(3)).unwrap();
     let file = rig.disk.files.get_mut(&File::Segment(place.file)).unwrap();
@@ -409,9 +309,9 @@ fn a_store_that_closes_leaves_nothing_above_the_watermark() {
 fn write_snapshot(rig: &mut Rig, index: Index, chunks: &[Vec<u8>]) -> u64 {
     let mut offset = 0;
     for chunk in chunks {
-        let block = crate::base::Block::copy_of(chunk);
+        let block = quorate_base::Block::copy_of(chunk);
         rig.to.send(StoreIn::SnapshotChunk { index, offset, block, whole: 0 });
-        offset += chunk.len().next_multiple_of(crate::base::PAGE) as u64;
+        offset += chunk.len().next_multiple_of(quorate_base::PAGE) as u64;
     }
     offset
 }
@@ -427,7 +327,7 @@ fn sealed(rig: &Rig) -> Option<bool> {
 fn a_snapshot_is_read_back_before_it_is_sealed() {
     let params = Params::tiny();
     let chunks = [vec![1; 8192], vec![2; 4096], vec![3; 4096]];
-    let seal = crate::base::Block::copy_of(b"closing words");
+    let seal = quorate_base::Block::copy_of(b"closing words");
     let mut rig = Rig::new(new_disk(3, &params), &params);
     for attempt in 0..2 {
         // The second attempt finds the first one's file.
@@ -437,7 +337,7 @@ fn a_snapshot_is_read_back_before_it_is_sealed() {
         assert_eq!(sealed(&rig), Some(true), "attempt {attempt}");
         let mut data = Vec::new();
         let checked =
-            crate::journal::snapshot::check(&mut rig.disk, CLUSTER, Index(7), |b| data.extend_from_slice(b));
+            quorate_journal::snapshot::check(&mut rig.disk, CLUSTER, Index(7), |b| data.extend_from_slice(b));
         assert_eq!((checked.unwrap().seal, data), (b"closing words".to_vec(), chunks.concat()));
         rig.heard.clear();
     }
@@ -451,7 +351,7 @@ fn a_snapshot_is_read_back_before_it_is_sealed() {
     for at in [5, 9000, 16384 + 3] {
         let mut spoilt = rig.disk.clone();
         spoilt.files.get_mut(&File::Snapshot(Index(7))).unwrap()[at] ^= 1;
-        assert!(crate::journal::snapshot::check(&mut spoilt, CLUSTER, Index(7), |_| ()).is_err());
+        assert!(quorate_journal::snapshot::check(&mut spoilt, CLUSTER, Index(7), |_| ()).is_err());
     }
     rig.to.send(StoreIn::SnapshotRemove { index: Index(7) });
     rig.settle();
@@ -468,7 +368,7 @@ fn a_snapshot_is_read_back_before_it_is_sealed() {
     rig.to.send(StoreIn::SnapshotSeal { index: Index(9), length, seal });
     rig.settle();
     assert_eq!(sealed(&rig), Some(true));
-    crate::journal::snapshot::check(&mut rig.disk, CLUSTER, Index(9), |_| ()).unwrap();
+    quorate_journal::snapshot::check(&mut rig.disk, CLUSTER, Index(9), |_| ()).unwrap();
 }
 
 /// The next snapshot may be written over a removed one: a late write of the old one would land in it.
@@ -501,7 +401,7 @@ fn a_snapshot_is_read_back_at_a_pace() {
     let mut rig = Rig::new(new_disk(3, &params), &params);
     let length = write_snapshot(&mut rig, Index(7), &vec![vec![1; 256 << 10]; 4]);
     rig.settle();
-    let seal = crate::base::Block::copy_of(b"closing words");
+    let seal = quorate_base::Block::copy_of(b"closing words");
     rig.to.send(StoreIn::SnapshotSeal { index: Index(7), length, seal });
     let begun = rig.now;
     for piece in 1..4 {
@@ -532,7 +432,7 @@ fn a_snapshot_that_finds_no_room_is_lost_and_the_log_goes_on() {
     rig.disk.capacity = Some(0);
     let length = write_snapshot(&mut rig, Index(1), &[vec![1; 4096], vec![2; 4096]]);
     rig.settle();
-    let seal = crate::base::Block::copy_of(&[]);
+    let seal = quorate_base::Block::copy_of(&[]);
     rig.to.send(StoreIn::SnapshotSeal { index: Index(1), length, seal });
     rig.append(1, 100);
     rig.settle();
@@ -546,10 +446,10 @@ fn notices_a_chunk_gone_wrong() -> bool {
     let length = write_snapshot(&mut rig, Index(7), &[vec![1; 8192]]);
     rig.settle();
     rig.disk.files.get_mut(&File::Snapshot(Index(7))).unwrap()[100] ^= 1;
-    let seal = crate::base::Block::copy_of(&[]);
+    let seal = quorate_base::Block::copy_of(&[]);
     rig.to.send(StoreIn::SnapshotSeal { index: Index(7), length, seal });
     rig.settle();
-    let unsealed = crate::journal::snapshot::check(&mut rig.disk, CLUSTER, Index(7), |_| ()).is_err();
+    let unsealed = quorate_journal::snapshot::check(&mut rig.disk, CLUSTER, Index(7), |_| ()).is_err();
     sealed(&rig) == Some(false) && unsealed
 }
 
@@ -561,7 +461,7 @@ fn a_chunk_gone_wrong_is_noticed() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_of_the_store_are_found() {
-    use crate::base::planted::{Bug, choose};
+    use quorate_base::planted::{Bug, choose};
     choose(Some(Bug::SkipReadBack));
     assert!(!notices_a_chunk_gone_wrong());
     choose(Some(Bug::ForgiveFailedFlush));

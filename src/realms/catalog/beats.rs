@@ -4,15 +4,16 @@
 //! of its own in the table, and a new one whenever it is started anew, so that a command which says that one has run out is
 //! void if somebody was faster.
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+
 use super::fields::Fields;
 use super::records::{CRITICAL, Check};
 use super::tables::{Place, key};
 use super::topics::Topic;
 use super::work::Done;
 use super::{Catalog, SERVERS, State, numbered};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::realms::{Effects, Flow};
+use crate::{Effects, Flow};
 
 /// So long a server lives without being heard from.
 const SERVER: Nanos = Nanos(800_000_000);

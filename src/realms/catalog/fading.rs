@@ -1,9 +1,10 @@
 //! Keys that are deleted when their time is over, unless they are written again: never earlier, and by the cluster's time, which
 //! goes on under the next leader.
 
+use quorate_base::Nanos;
+
 use super::tables::Place;
 use super::{Catalog, numbered};
-use crate::base::Nanos;
 
 impl Catalog {
     pub(super) fn fade(&mut self, key: &[u8], span: u64) {

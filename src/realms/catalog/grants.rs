@@ -2,6 +2,8 @@
 
 use std::ops::Bound;
 
+use quorate_base::Nanos;
+
 use super::fields::{Fields, PutFields};
 use super::ops::{Found, Verb};
 use super::records::{Grant, Id};
@@ -9,7 +11,6 @@ use super::tables::{KEY_MAX, Place};
 use super::topics::Topic;
 use super::work::Done;
 use super::{Catalog, State};
-use crate::base::Nanos;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

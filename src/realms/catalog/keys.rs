@@ -3,13 +3,14 @@
 //! A lock's count never falls while its key lives, so that key, count and session fence: Consul's begins anew with each
 //! plain write.
 
+use quorate_base::planted::{self, Bug};
+
 use super::ops::{Found, Verb};
 use super::records::{Entry, Id};
 use super::tables::{KEY_MAX, Place};
 use super::topics::{Notice, Topic};
 use super::work::{Done, Step};
 use super::{Catalog, numbered, refusals};
-use crate::base::planted::{self, Bug};
 
 /// Deletions that are remembered, each in two records: whoever lists keys below a prefix is told of the last one there.
 const GRAVES: u64 = 2 * 4096;

@@ -52,19 +52,19 @@ use std::cell::{Cell, RefCell};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::reply::{self, Status};
-use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::state::{Command, Table, Timers};
 use grants::Kind;
+pub use look::look;
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::{Command, Table, Timers};
 use records::Session;
+pub use refusals::{NO_TOKEN, uuid};
+pub use state::State;
 use tables::Place;
 use work::Work;
 
-pub use look::look;
-pub use refusals::{NO_TOKEN, uuid};
-pub use state::State;
+use super::reply::{self, Status};
+use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
 
 /// The first feature level that has this realm.
 pub const LEVEL: u16 = 2;

@@ -3,7 +3,7 @@
 
 use std::ops::Bound;
 
-use crate::state::Table;
+use quorate_state::Table;
 
 fn by_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()

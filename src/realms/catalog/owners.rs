@@ -1,11 +1,12 @@
 //! Which server looks after which checks: all replicas come to the same, from the servers that live. So what a server has found
 //! of a check counts only if it is that one's at this point of the log, however late the news comes.
 
+use quorate_base::sum::hash128;
+
 use super::records::{CRITICAL, Check};
 use super::tables::{Place, key};
 use super::work::Done;
 use super::{Catalog, HOST, SERVERS, State};
-use crate::base::sum::hash128;
 
 /// A server, by its node's name.
 type Server<'a> = &'a str;

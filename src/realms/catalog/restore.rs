@@ -1,6 +1,8 @@
 //! The whole catalog from elsewhere: operations that make it gather in a table of their own, and take the place of all that
 //! there was with one command. Its readers see the state before it until it is through.
 
+use quorate_state::{Table, Timers};
+
 use super::fields::{Fields, PutFields};
 use super::grants::Kind;
 use super::ops::{GIVEN_UP, NOT_DONE, Op, Verb};
@@ -10,9 +12,8 @@ use super::tables::Place;
 use super::topics::{Notice, TOPICS, Topic};
 use super::work::Step;
 use super::{Catalog, HOST, SERVERS, State};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Flow, Stamp};
-use crate::state::{Table, Timers};
+use crate::reply::{self, Status};
+use crate::{Effects, Flow, Stamp};
 
 /// Where the id lies of whoever gathers operations.
 const WHO: &[u8] = b"w";

@@ -133,8 +133,9 @@ pub fn word_below<'a>(rules: impl Iterator<Item = Rule<'a>> + Clone, on: On, pre
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use Word::*;
+
+    use super::*;
 
     fn rules<'a>(all: &[(&'a str, bool, Word)]) -> Vec<Rule<'a>> {
         let rule = |(name, is_exact, word): &(&'a str, bool, Word)| Rule {

@@ -1,5 +1,7 @@
 //! Instances of services, and checks of nodes and of services.
 
+use quorate_base::sum::hash64;
+
 use super::ops::{Found, Verb};
 use super::records::{CRITICAL, Check, Service};
 use super::state::topic_key;
@@ -7,7 +9,6 @@ use super::tables::{Place, is_name, key};
 use super::topics::{Notice, Topic};
 use super::work::{Done, Refusal, Step};
 use super::{Catalog, SERVERS};
-use crate::base::sum::hash64;
 
 impl Catalog {
     pub(super) fn on_service(&mut self, verb: Verb, node: &str, asked: Service<'_>) -> Done {

@@ -3,6 +3,9 @@
 //! That one was heard from is a command, which holds all that have come to an edge within a moment; that its time is over
 //! becomes true by another, which names the renewal that the leader knew. So no acknowledged renewal is forgotten.
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+
 use super::Catalog;
 use super::fields::{Fields, PutFields};
 use super::grants::Kind;
@@ -13,10 +16,8 @@ use super::rights::By;
 use super::tables::{Place, key};
 use super::topics::Topic;
 use super::work::{Done, Step, timer};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Flow};
+use crate::reply::{self, Status};
+use crate::{Effects, Flow};
 
 /// A session's place among those that end with this check of a node; an empty one: with the node.
 fn bound(node: &str, check: &str, id: &Id) -> Vec<u8> {

@@ -3,13 +3,14 @@
 
 use std::ops::Bound;
 
+use quorate_state::Table;
+
 use super::fields::{Fields, PutFields};
 use super::keys::grave;
 use super::numbered;
 use super::records::{Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session, Setting};
 use super::tables::{PLACES, Place, key};
 use super::topics::{TOPICS, Topic};
-use crate::state::Table;
 
 #[derive(Default)]
 pub struct State {

@@ -2,15 +2,16 @@
 
 mod rights;
 
+use quorate_state::{Envelope, RealmId};
+
 use super::ops::{NOT_DONE, Op, REFUSED, REPORTS, Verb, WRITE};
 use super::records::{Check, Entry, Id, Node, Service, Session};
 use super::rights::By;
 use super::topics::{Notice, Topic};
 use super::*;
-use crate::realms::core;
-use crate::realms::machine::{Applied, Machine};
-use crate::realms::reply::Reply;
-use crate::state::{Envelope, RealmId};
+use crate::core;
+use crate::machine::{Applied, Machine};
+use crate::reply::Reply;
 
 const SECOND: u64 = 1_000_000_000;
 

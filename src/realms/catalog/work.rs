@@ -4,6 +4,10 @@
 
 use std::sync::Arc;
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::Table;
+
 use super::fields::{Fields, PutFields};
 use super::look::look;
 use super::ops::{self, NOT_DONE, Op, REFUSED, REPORTS, Verb};
@@ -14,11 +18,8 @@ use super::state::topic_key;
 use super::tables::{Place, key};
 use super::topics::{Notice, Topic};
 use super::{Catalog, State};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Flow, Stamp};
-use crate::state::Table;
+use crate::reply::{self, Status};
+use crate::{Effects, Flow, Stamp};
 
 /// Steps of one turn: each changes a handful of records.
 pub(super) const STEPS: usize = 200;

@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::Nanos;
+
 use super::maintenance::Keep;
-use crate::base::Nanos;
 
 /// History of more than an hour is compacted every hour, less of it as often as it is long.
 const SPAN_MAX: u64 = 3_600_000_000_000;

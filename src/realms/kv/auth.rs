@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::Nanos;
+use quorate_state::Table;
 use ring::hmac;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -13,9 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Kv;
 use super::rights::Rights;
 use super::store::META;
-use crate::base::Nanos;
-use crate::realms::reply::{self, Status};
-use crate::state::Table;
+use crate::reply::{self, Status};
 
 /// What an administrator asks, or a door on a client's behalf. Payload of an `AUTH` command.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]

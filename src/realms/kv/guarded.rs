@@ -4,6 +4,8 @@
 //! feature level 2 on the log has a command of its own for it (`ops::UPDATE`), half as long and done in one go; doors find
 //! these among transactions, and the reply is that of the transaction.
 
+use quorate_state::Command;
+
 use super::ops::{
     ArchivedMust, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, Must, Node, Op, Put,
     PutRef, Range, Step, Target, Txn, reply_flag,
@@ -11,9 +13,8 @@ use super::ops::{
 use super::store::NOW;
 use super::write::Run;
 use super::{Kv, VISITS};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Flow};
-use crate::state::Command;
+use crate::reply::{self, Status};
+use crate::{Effects, Flow};
 
 /// ```text
 /// 0 revision u64 | 8 lease u64 | 16 flags u16 | 18 gets u16 | 20 key length u32 | 24 key | value
@@ -145,11 +146,11 @@ impl Kv {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Rng;
     use rkyv::rancor::Failure;
 
     use super::*;
-    use crate::base::Rng;
-    use crate::realms::kv::ops::{Delete, Write};
+    use crate::kv::ops::{Delete, Write};
 
     fn draw(rng: &mut Rng) -> Op {
         let key = vec![rng.next_u64() as u8; *rng.pick(&[1, 3, 30, 700])];

@@ -1,11 +1,12 @@
 //! The state as it was elsewhere: changes in their order, leases, users and roles.
 
+use quorate_base::Nanos;
+
 use super::auth::Auth;
 use super::changes::Past;
 use super::lease::Term;
 use super::store::LEASES;
 use super::{Kv, lease};
-use crate::base::Nanos;
 
 /// Changes freed at a time, once all are there.
 const SLICE: usize = 10_000;

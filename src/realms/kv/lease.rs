@@ -3,15 +3,16 @@
 //! What is replicated is that a lease exists, its span, and its keys. How long it has left is the leader's
 //! knowledge; that it is over becomes true by a command.
 
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::Table;
+
 use super::maintenance::alarm;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
 use super::store::{ATTACHED, LEASES};
 use super::{Kv, VISITS};
-use crate::base::Nanos;
-use crate::base::planted::{self, Bug};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Flow};
-use crate::state::Table;
+use crate::reply::{self, Status};
+use crate::{Effects, Flow};
 
 /// The table's key for a key of a lease.
 pub(super) fn attached(lease: u64, key: &[u8]) -> Vec<u8> {

@@ -3,6 +3,7 @@
 //! All of it is replicated, and so is what the quota counts: every member refuses the same write. Whether the disks have
 //! room is the leader's knowledge, and decided before a command is in the log (see `realms::refuse`).
 
+use quorate_state::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -11,8 +12,7 @@ use super::ageing::Ageing;
 use super::auth::ITSELF;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::realms::reply::{self, Status};
-use crate::state::Table;
+use crate::reply::{self, Status};
 
 /// What an operator asks, or a door for its node. Payload of a `MAINTAIN` command; the reply's body has the alarms that it is
 /// about, as `Query::Totals` has them.

@@ -6,41 +6,46 @@
 mod ageing;
 mod auth;
 mod changes;
-mod checks;
 mod guarded;
 mod import;
 mod lease;
 mod maintenance;
 pub mod model;
-pub mod ops;
-mod peek;
 mod picture;
 mod read;
-mod records;
 mod rights;
 mod store;
 #[cfg(test)]
 mod tests;
-mod touched;
 mod write;
 
-pub use changes::{Past, Walk};
-pub use import::Import;
-pub use picture::Picture;
-pub use read::{part, place};
+/// The commands and queries of this realm: those of the native protocol, and those that only servers write.
+pub mod ops {
+    pub use quorate_protocol::ops::*;
+
+    pub use super::auth::{Act, ITSELF, Permission};
+    pub use super::guarded::Guarded;
+    pub use super::maintenance::{Alarm, Allowance, Keep, Maintain, alarm};
+}
 
 use std::cell::Cell;
 use std::ops::Bound;
 
+use ageing::Ageing;
+pub use changes::{Past, Walk};
+use guarded::Guarded;
+pub use import::Import;
+use maintenance::{Keep, Maintenance, alarm};
+pub use picture::Picture;
+use quorate_base::Nanos;
+use quorate_protocol::peek;
+use quorate_state::table::KEYS_AHEAD;
+use quorate_state::{Command, Table, Timers, Trail};
+pub use read::{part, place};
+use store::{KEYS, LEASES, META, Store};
+
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
-use crate::base::Nanos;
-use crate::state::table::KEYS_AHEAD;
-use crate::state::{Command, Table, Timers, Trail};
-use ageing::Ageing;
-use guarded::Guarded;
-use maintenance::{Keep, Maintenance, alarm};
-use store::{KEYS, LEASES, META, Store};
 
 /// From this feature level on guarded puts are commands of their own.
 pub const LEVEL: u16 = 2;

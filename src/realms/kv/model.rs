@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use super::ops::*;
-use crate::realms::reply::Status;
+use crate::reply::Status;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rec {

@@ -11,7 +11,7 @@ use super::auth::Auth;
 use super::lease::Term;
 use super::ops::{Bounds, Record, flag};
 use super::store::{ATTACHED, LEASES, META, Store, Version};
-use crate::realms::reply::Status;
+use crate::reply::Status;
 
 pub struct Picture {
     pub(super) store: Store,

@@ -9,7 +9,7 @@ use super::ops::{
 };
 use super::store::{ATTACHED, LEASES, Next, Store, Version, emit_deletion};
 use super::{Detail, Kv};
-use crate::realms::reply::{self, Status};
+use crate::reply::{self, Status};
 
 /// An answer is cut behind the record that makes it this long.
 pub const ANSWER_BYTES: usize = 1 << 20;

@@ -9,8 +9,8 @@ use super::ops::{
 };
 use super::store::{ATTACHED, LEASES};
 use super::{Kv, VISITS};
-use crate::realms::Flow;
-use crate::realms::reply::Status;
+use crate::Flow;
+use crate::reply::Status;
 
 /// From a key on, to before another.
 type Span = (Vec<u8>, Option<Vec<u8>>);

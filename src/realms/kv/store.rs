@@ -6,11 +6,12 @@
 
 use std::ops::Bound;
 
+use quorate_base::planted::{self, Bug};
+use quorate_state::table;
+use quorate_state::trail::{Entry, Turn};
+use quorate_state::{Table, Trail};
+
 use super::ops::{KEY_MAX, RECORD, Record, within};
-use crate::base::planted::{self, Bug};
-use crate::state::table;
-use crate::state::trail::{Entry, Turn};
-use crate::state::{Table, Trail};
 
 /// Places of the realm's tables.
 pub const KEYS: usize = 0;

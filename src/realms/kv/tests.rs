@@ -4,14 +4,15 @@ mod rights;
 
 use std::rc::Rc;
 
+use quorate_base::Rng;
+use quorate_state::{Envelope, RealmId};
+
 use super::model::draw::Draw;
 use super::model::heard::{self, rec};
 use super::model::{Model, Out, Rec};
 use super::ops::*;
 use super::*;
-use crate::base::Rng;
-use crate::realms::reply::Reply;
-use crate::state::{Envelope, RealmId};
+use crate::reply::Reply;
 
 /// Applies a command to its end; also says in how many turns.
 fn apply_kind(kv: &mut Kv, kind: u8, payload: &[u8], effects: &mut Effects) -> u32 {
@@ -105,7 +106,7 @@ fn reload(kv: &mut Kv) -> Kv {
     kv.settle();
     let mut loaded = Kv::new();
     for (from, to) in kv.tables().iter().zip(loaded.tables_mut()) {
-        let mut builder = crate::state::table::Builder::new();
+        let mut builder = quorate_state::table::Builder::new();
         let mut frozen = from.freeze();
         while let Some((key, value)) = frozen.next() {
             builder.push(&key.to_vec(), value).unwrap();

@@ -7,6 +7,9 @@
 use std::cmp::Ordering;
 use std::ops::Bound;
 
+use quorate_base::planted::{self, Bug};
+use quorate_state::Command;
+
 use super::Kv;
 use super::ops::{
     ArchivedCompare, ArchivedDelete, ArchivedMust, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn,
@@ -16,10 +19,8 @@ use super::read::{ANSWER_BYTES, Gather};
 use super::rights::Leases;
 use super::store::{ATTACHED, Before, NOW, Version, emit_deletion};
 use super::{Detail, SLICE_DELETES, VISITS};
-use crate::base::planted::{self, Bug};
-use crate::realms::reply::{self, Status};
-use crate::realms::{BYTES_PER_VISIT, Effects, Flow, Stamp};
-use crate::state::Command;
+use crate::reply::{self, Status};
+use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
 
 /// A command under way.
 #[derive(Default)]

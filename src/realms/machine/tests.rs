@@ -1,10 +1,11 @@
+use quorate_base::{BootCount, NodeId, Origin, Rng};
+use quorate_state::snapshot::{Loader, Slice};
+
 use super::*;
-use crate::base::{BootCount, NodeId, Origin, Rng};
-use crate::realms::core::{self, Open};
-use crate::realms::kv::ops::{self, Found, Op, Put, Query, Range};
-use crate::realms::register;
-use crate::realms::reply::{Reply, Status};
-use crate::state::snapshot::{Loader, Slice};
+use crate::core::{self, Open};
+use crate::kv::ops::{self, Found, Op, Put, Query, Range};
+use crate::register;
+use crate::reply::{Reply, Status};
 
 fn envelope(realm: RealmId, kind: u8) -> Envelope {
     Envelope { realm: realm as u8, kind, ..Envelope::default() }

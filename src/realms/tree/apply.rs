@@ -1,5 +1,9 @@
 //! Commands: from the payload to the reply, the changes and the next state.
 
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Nanos, Origin};
+use quorate_state::{Command, Envelope};
+
 use super::acl::{self, Ids, perm};
 use super::changes::{Change as Event, Lists};
 use super::jute::{Malformed, Reader, Stat, Write};
@@ -9,10 +13,7 @@ use super::run::Run;
 use super::session::Session;
 use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota};
-use crate::base::planted::{self, Bug};
-use crate::base::{Nanos, Origin};
-use crate::realms::{Effects, Flow, Stamp};
-use crate::state::{Command, Envelope};
+use crate::{Effects, Flow, Stamp};
 
 /// Of a list that is looked through; an entry for an address has some twenty.
 const ACL_BYTES_PER_VISIT: usize = 64;

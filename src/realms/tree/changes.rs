@@ -15,8 +15,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::sum::hash64;
+
 use super::acl;
-use crate::base::sum::hash64;
 
 /// A list of so many bytes is not repeated.
 const LONG: usize = 128;

@@ -4,11 +4,12 @@
 //! what the node shows with what it ought to, and puts the difference into the log. A cluster of one shows nothing,
 //! as a standalone server of the reference.
 
+use quorate_base::NodeId;
+
 use super::Tree;
 use super::changes::Change as Event;
 use super::store::table;
-use crate::base::NodeId;
-use crate::realms::{Effects, Member, Stamp};
+use crate::{Effects, Member, Stamp};
 
 pub const PATH: &[u8] = b"/zookeeper/config";
 
@@ -88,11 +89,12 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{BootCount, Nanos, Origin};
+    use quorate_state::{Command, Envelope};
+
     use super::*;
-    use crate::base::{BootCount, Nanos, Origin};
-    use crate::realms::Realm;
-    use crate::realms::tree::ops::kind;
-    use crate::state::{Command, Envelope};
+    use crate::Realm;
+    use crate::tree::ops::kind;
 
     fn apply(tree: &mut Tree, node: u8, kind: u8, payload: &[u8]) {
         let origin = Origin::new(NodeId(node), 0, BootCount(1));

@@ -1,5 +1,7 @@
 //! Create, in its six forms.
 
+use quorate_base::planted::{self, Bug};
+
 use super::acl::{self, perm};
 use super::apply::{Done, Outcome, Request};
 use super::changes::Change as Event;
@@ -7,7 +9,6 @@ use super::node::{Head, Kind};
 use super::ops::{Create, code, op};
 use super::store::PATH_MAX;
 use super::{Tree, paths, quota};
-use crate::base::planted::{self, Bug};
 
 /// The longest life of a TTL node, in ms.
 const TTL_MAX: i64 = (1 << 40) - 1;

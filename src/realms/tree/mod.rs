@@ -31,18 +31,18 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use node::{Kind, Node};
-pub use picture::Picture;
-pub use store::PATH_MAX;
-
 use std::ops::Bound;
 
-use crate::base::Nanos;
-use crate::realms::{Broken, Effects, Flow, Mark, Member, Realm, Stamp};
-use crate::state::{Command, Table};
+pub use node::{Kind, Node};
 use ops::kind;
+pub use picture::Picture;
+use quorate_base::Nanos;
+use quorate_state::{Command, Table};
 use session::Sessions;
+pub use store::PATH_MAX;
 use store::{Store, table};
+
+use crate::{Broken, Effects, Flow, Mark, Member, Realm, Stamp};
 
 /// From this feature level on access lists may name who logs in by SASL, and sessions may come into the log after they began.
 pub const LEVEL: u16 = 2;

@@ -4,6 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use quorate_base::Nanos;
+use quorate_base::sum::hash128;
+use quorate_state::{Command, Envelope};
+
 use super::acl::{self, Ids, perm};
 use super::jute::{Malformed, Reader, Stat, Write};
 use super::node::Kind;
@@ -12,10 +16,7 @@ use super::quota::{self, Track};
 use super::read::event;
 use super::session::{Session, Sessions};
 use super::{Settings, multi, paths};
-use crate::base::Nanos;
-use crate::base::sum::hash128;
-use crate::realms::Stamp;
-use crate::state::{Command, Envelope};
+use crate::Stamp;
 
 /// A node as one command left it.
 #[derive(Clone)]

@@ -1,5 +1,7 @@
 //! Multi: all or nothing under one zxid, with the reference's shape of results.
 
+use quorate_base::planted::{self, Bug};
+
 use super::Tree;
 use super::acl;
 use super::apply::Request;
@@ -7,8 +9,7 @@ use super::jute::Write;
 use super::ops::{Change, Part, Parts, code, op};
 use super::quota;
 use super::run::Task;
-use crate::base::planted::{self, Bug};
-use crate::realms::Effects;
+use crate::Effects;
 
 /// One under way.
 pub struct Multi {

@@ -10,8 +10,9 @@
 //! `children` gives the cversion that clients see. It has 64 bits, so names grow wider where the reference's
 //! counter turns negative and then sticks.
 
+use quorate_base::Nanos;
+
 use super::jute::Stat;
-use crate::base::Nanos;
 
 const FIXED: usize = 68;
 

@@ -11,7 +11,7 @@ use super::node::Node;
 use super::ops::op;
 use super::session::{self, Session};
 use super::store::table;
-use crate::realms::{Flow, Mark};
+use crate::{Flow, Mark};
 
 pub struct Picture {
     tree: Tree,

@@ -3,7 +3,7 @@
 use super::ops::code;
 use super::paths;
 use super::store::Store;
-use crate::realms::Resume;
+use crate::Resume;
 
 const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS: &[u8] = b"zookeeper_limits";

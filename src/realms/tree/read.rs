@@ -14,7 +14,7 @@ use super::node::Node;
 use super::ops::{Part, Parts, Watched, code, op};
 use super::store::table;
 use super::{Tree, config, paths, session};
-use crate::realms::{BYTES_PER_VISIT, Flow, Mark, Resume};
+use crate::{BYTES_PER_VISIT, Flow, Mark, Resume};
 
 /// Types of events on the wire.
 pub mod event {

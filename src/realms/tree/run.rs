@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::planted::{self, Bug};
+use quorate_state::Command;
+
 use super::apply::Request;
 use super::changes::Change as Event;
 use super::multi::Multi;
 use super::{Tree, paths, quota};
-use crate::base::planted::{self, Bug};
-use crate::realms::{Effects, Stamp};
-use crate::state::Command;
+use crate::{Effects, Stamp};
 
 /// A command under way.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 //! `server.ID=HOST:QUORUM:ELECTION[:ROLE][;[CLIENT_HOST:]CLIENT_PORT]`; of several addresses, with `|` between them, the first
 //! counts. Here one port serves the quorum and elections.
 
-use crate::base::{Member, NodeId};
+use quorate_base::{Member, NodeId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {

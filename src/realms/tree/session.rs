@@ -2,9 +2,9 @@
 
 use std::ops::Bound;
 
-use crate::base::{Nanos, NodeId, Origin};
-use crate::state::timers::ById;
-use crate::state::{Table, Timers};
+use quorate_base::{Nanos, NodeId, Origin};
+use quorate_state::timers::ById;
+use quorate_state::{Table, Timers};
 
 /// What is replicated of a session: timeout u32, owner u64, cluster time of its last handshake u64, little-endian,
 /// under its id u64, big-endian.

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_base::planted::{self, Bug};
+use quorate_state::{Key, Table};
+
 use super::node::{Head, Kind, Node};
 use super::{acl, paths, quota};
-use crate::base::planted::{self, Bug};
-use crate::realms::{BYTES_PER_VISIT, Resume};
-use crate::state::{Key, Table};
+use crate::{BYTES_PER_VISIT, Resume};
 
 /// Lists that need no table: nearly every node has the first.
 pub const OPEN_ACL: u32 = 0;
@@ -19,7 +20,7 @@ const READ_ONLY_ACL: u32 = 1;
 const FIRST_OWN_ACL: u32 = 2;
 
 /// Bytes of a path at most: the store's bound for keys.
-pub const PATH_MAX: usize = crate::state::table::KEY_MAX;
+pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
 
 /// Places of the realm's tables.
 pub mod table {
@@ -516,6 +517,6 @@ impl Store {
     }
 }
 
-fn acl_of(key: &crate::state::Key<'_>) -> u32 {
+fn acl_of(key: &quorate_state::Key<'_>) -> u32 {
     u32::from_be_bytes(key.to_vec().try_into().expect("numbers of lists have four bytes"))
 }

@@ -3,14 +3,15 @@
 mod random;
 mod world;
 
+use quorate_base::Nanos;
+use world::*;
+
 use super::acl::{self, Scheme, perm};
 use super::jute::{Reader, Stat, Write};
 use super::ops::{code, kind, op};
 use super::store::table;
 use super::{ENDING_NODES, Settings};
-use crate::base::Nanos;
-use crate::realms::Realm;
-use world::*;
+use crate::Realm;
 
 #[test]
 fn a_fresh_tree_looks_like_the_references() {

@@ -1,10 +1,11 @@
 //! What each change does, in the order in which etcd 3.5 looks at what may be wrong.
 
+use quorate_base::Nanos;
+
 use super::ops::{self, Action, Change, Event, Node, Shape, code, flag};
 use super::{ENDS, EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, NODES, Refused, V2, key_of, path_of, steps};
-use crate::base::Nanos;
-use crate::realms::reply::{self, Status};
-use crate::realms::{Effects, Stamp};
+use crate::reply::{self, Status};
+use crate::{Effects, Stamp};
 
 /// Longer ones are as good as for ever: 30 years.
 const TTL_MAX: u64 = 1 << 30;

@@ -15,11 +15,12 @@ mod tests;
 use std::cell::Cell;
 use std::ops::Bound;
 
+use ops::{Action, Change, Node, kind, reply_flag};
+use quorate_base::Nanos;
+use quorate_state::{Command, Table};
+
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
-use crate::base::Nanos;
-use crate::state::{Command, Table};
-use ops::{Action, Change, Node, kind, reply_flag};
 
 /// The feature level that brought it.
 pub const LEVEL: u16 = 2;

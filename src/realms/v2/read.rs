@@ -4,8 +4,8 @@ use std::ops::Bound;
 
 use super::ops::{self, Action, Event, Query, Which, flag, reply_flag};
 use super::{EVENTS, NODES, V2, key_of, path_of, put_refusal};
-use crate::realms::reply::{self, Status};
-use crate::realms::{Flow, Mark, Resume};
+use crate::reply::{self, Status};
+use crate::{Flow, Mark, Resume};
 
 /// An answer at most: a door makes one text of it.
 const ANSWER_MAX: usize = 16 << 20;

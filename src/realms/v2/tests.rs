@@ -1,9 +1,10 @@
+use quorate_base::Nanos;
+use quorate_state::{Command, Envelope};
+
 use super::ops::{Action, Change, Event, Query, Which, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};
-use crate::base::Nanos;
-use crate::realms::reply::Reply;
-use crate::realms::{Effects, Flow, Mark, Realm, Stamp};
-use crate::state::{Command, Envelope};
+use crate::reply::Reply;
+use crate::{Effects, Flow, Mark, Realm, Stamp};
 
 const SECOND: u64 = 1_000_000_000;
 

@@ -1,7 +1,8 @@
 //! Nodes with full or damaged disks, and what they request from other nodes.
 
+use quorate_base::Membership;
+
 use super::*;
-use crate::base::Membership;
 
 /// Seed 137: a node with a full cache evicted a batch that it had read for a peer before the peer asked again. Three nodes
 /// with a damaged batch each waited for one another for ever.
@@ -127,7 +128,7 @@ fn a_member_is_not_forgotten_for_the_sake_of_strangers() {
     let member = world.nodes[0].voice();
     let node = &mut world.nodes[2];
     let standing = |promised| Standing {
-        boot: crate::base::BootCount(9),
+        boot: quorate_base::BootCount(9),
         promised: Epoch(promised),
         last: Index(1_000),
         newest: 1,
@@ -152,7 +153,7 @@ fn nobody_follows_two_leaders_of_one_epoch() {
         };
         effects.into_iter().find_map(words)
     };
-    let append = |prev: &crate::journal::Batch, batches: &[crate::journal::Batch]| {
+    let append = |prev: &quorate_journal::Batch, batches: &[quorate_journal::Batch]| {
         let prev = LogPoint { index: prev.index(), epoch: prev.head().epoch, chain: prev.chain() };
         let batches = batches.to_vec();
         Msg::Append(Append { epoch: Epoch(1), probe: 2, prev, answer: true, batches, ..Append::default() })

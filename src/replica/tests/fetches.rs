@@ -1,8 +1,9 @@
 //! Snapshots are fetched fast, and kept while a follower fetches them.
 
+use quorate_base::Membership;
+
 use super::*;
-use crate::base::Membership;
-use crate::replica::install::PART;
+use crate::install::PART;
 
 fn wants(node: &mut Replica) -> Vec<u64> {
     let wanted = |effect| match effect {

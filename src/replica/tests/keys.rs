@@ -1,7 +1,8 @@
 //! Which keys the configuration records, and when.
 
+use quorate_base::{Fingerprint, Step};
+
 use super::*;
-use crate::base::{Fingerprint, Step};
 
 fn key(id: u8) -> Fingerprint {
     Fingerprint([id; 16])

@@ -73,14 +73,14 @@ fn who_asks_for_a_snapshot_has_a_patience_to_fetch_it() {
     (node.peers[place].moved_at, node.peers[place].matched) = (Nanos(0), Index(1));
     let epoch = node.promised();
     node.on_message(now, from, Msg::Need { epoch, above: Index(0) });
-    assert_eq!(node.peers[place].mode, crate::replica::peer::Mode::Snapshot(Index(20)));
+    assert_eq!(node.peers[place].mode, crate::peer::Mode::Snapshot(Index(20)));
     let (received, durable, snapshot) = (Index(1), Index(1), Index(0));
     node.on_message(
         now,
         from,
         Msg::Appended { epoch, probe: 0, received, durable, snapshot, binds: 0, capacity: 0 },
     );
-    assert_eq!(node.peers[place].mode, crate::replica::peer::Mode::Snapshot(Index(20)), "it fetches that");
+    assert_eq!(node.peers[place].mode, crate::peer::Mode::Snapshot(Index(20)), "it fetches that");
     // Leadership was offered to a node with a full disk again and again, and writes had to wait each time.
     assert_eq!(node.transfer(now, away), Err(Refusal::NotReady), "nobody waits for it to lead");
 }

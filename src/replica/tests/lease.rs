@@ -1,8 +1,8 @@
 //! Reads under the leader's lease, and what must not happen meanwhile.
 
 use super::*;
-use crate::replica::core::State;
-use crate::replica::lease::Heard;
+use crate::core::State;
+use crate::lease::Heard;
 
 const MS: u64 = 1_000_000;
 

@@ -1,9 +1,10 @@
 //! Data that nodes must get from others while there is no leader, and what they report if no node has it. Also full logs in
 //! which a needed batch comes after one that does not fit.
 
+use quorate_base::{Member, Membership, Role};
+
 use super::*;
-use crate::base::{Member, Membership, Role};
-use crate::replica::{Refusal, install};
+use crate::{Refusal, install};
 
 fn base_at(node: &Replica, index: u64) -> Base {
     let head = node.log().head(Index(index)).unwrap();

@@ -1,7 +1,8 @@
 //! Membership: incarnations, founders that have not connected yet, plans of changes.
 
+use quorate_base::{BootCount, Member, Membership, Role, Step};
+
 use super::*;
-use crate::base::{BootCount, Member, Membership, Role, Step};
 
 const OTHER: Incarnation = Incarnation(33);
 

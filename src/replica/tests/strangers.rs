@@ -1,8 +1,9 @@
 //! Admission: a node refuses removed members, other disks of members, and epochs that no elections explain. It accepts nodes
 //! that a newer configuration names, even if it was down during the change.
 
+use quorate_base::{Member, MemberChange, Membership, Role};
+
 use super::*;
-use crate::base::{Member, MemberChange, Membership, Role};
 
 impl Small {
     fn tell(&mut self, at: NodeId, from: MemberId, msg: Msg) {

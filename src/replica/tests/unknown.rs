@@ -1,11 +1,12 @@
 //! Slots that every disk has lost: torn by a loss of power under load, or damaged for good.
 
+use quorate_base::Membership;
+use quorate_journal::{Batch, BatchHead};
+
 use super::*;
-use crate::base::Membership;
-use crate::journal::{Batch, BatchHead};
 
 /// The first `count` batches of epoch 1.
-pub(in crate::replica) fn chain_of(count: u64) -> Vec<Batch> {
+pub(crate) fn chain_of(count: u64) -> Vec<Batch> {
     let mut prev = Base::default().chain;
     let seal = |index| {
         let mut body = Builder::default();

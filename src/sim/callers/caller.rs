@@ -4,17 +4,18 @@
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
+use quorate_base::sum::hash128;
+use quorate_base::{Nanos, Rng};
+use quorate_doors::native::wire::{self, Ask, Fault, Front, Head, Hello, Say};
+use quorate_realms::core::Open;
+use quorate_realms::kv::model::{Rec, heard::rec};
+use quorate_realms::kv::ops::{self, Group, Guarded, History, Node, Op, Query, Record, Txn, Write};
+use quorate_realms::reply::{Reply, Status};
+
 use super::consul::Told;
 use super::judge::{Judge, Verdict, short};
 use super::wishes::{Known, Taste, Wish};
 use super::{Line, Talks};
-use crate::base::sum::hash128;
-use crate::base::{Nanos, Rng};
-use crate::doors::native::wire::{self, Ask, Fault, Front, Head, Hello, Say};
-use crate::realms::core::Open;
-use crate::realms::kv::model::{Rec, heard::rec};
-use crate::realms::kv::ops::{self, Group, Guarded, History, Node, Op, Query, Record, Txn, Write};
-use crate::realms::reply::{Reply, Status};
 
 /// Numbers of whatever is no write begin here.
 const OTHERS: u64 = 1 << 40;

@@ -1,10 +1,10 @@
 //! What clients of the ZooKeeper door want in one world: a few folders in which they make, count, lock and clean up, each
 //! in the others' way.
 
-use crate::base::Rng;
-use crate::realms::tree::jute::Write;
-use crate::realms::tree::ops::op;
-use crate::realms::tree::{acl, multi};
+use quorate_base::Rng;
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::op;
+use quorate_realms::tree::{acl, multi};
 
 /// A node that its client has heard of, and the version that it had.
 pub type Known = (Vec<u8>, i32);

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::{Nanos, Rng};
+use roll::{Life, Roll};
 use serde_json::{Value, json};
+use wire::{Response, request, take};
 
 use super::caller::Common;
 use super::judge::Verdict;
 use super::{Line, Talks};
-use crate::base::{Nanos, Rng};
-use roll::{Life, Roll};
-use wire::{Response, request, take};
 
 const KEYS: u64 = 4;
 const LOCK: &str = "lock";

@@ -7,18 +7,19 @@ mod words;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::sum::hash128;
+use quorate_base::{Nanos, Rng};
+use quorate_doors::etcd::command;
+use quorate_realms::kv::model::draw::Draw;
+use quorate_realms::kv::ops::{Grant, Op, Range, Sort, Step, flag};
+use quorate_wire::client::{Grpc, Heard};
+use quorate_wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
+use watch::Watch;
+use words::arm;
+
 use super::caller::Common;
 use super::judge::{Verdict, short};
 use super::{Line, Talks};
-use crate::base::sum::hash128;
-use crate::base::{Nanos, Rng};
-use crate::doors::etcd::command;
-use crate::realms::kv::model::draw::Draw;
-use crate::realms::kv::ops::{Grant, Op, Range, Sort, Step, flag};
-use crate::wire::client::{Grpc, Heard};
-use crate::wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
-use watch::Watch;
-use words::arm;
 
 /// gRPC's codes for what is refused, and for what nobody knows.
 const EXHAUSTED: u8 = 8;

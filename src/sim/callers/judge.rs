@@ -6,17 +6,16 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use quorate_base::sum::hash128;
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
+use quorate_journal::{Batch, flag};
+use quorate_realms::core;
+use quorate_realms::kv::model::{Model, Out, Rec, heard};
+use quorate_realms::kv::ops::{self, Guarded, Op, Query, Range, Write};
+use quorate_realms::reply::{Reply, Status};
+use quorate_realms::{Stamp, tree};
+use quorate_state::{Command, RealmId};
 use rkyv::rancor::Failure;
-
-use crate::base::sum::hash128;
-use crate::base::{BootCount, Index, Nanos, NodeId, Origin};
-use crate::journal::{Batch, flag};
-use crate::realms::core;
-use crate::realms::kv::model::{Model, Out, Rec, heard};
-use crate::realms::kv::ops::{self, Guarded, Op, Query, Range, Write};
-use crate::realms::reply::{Reply, Status};
-use crate::realms::{Stamp, tree};
-use crate::state::{Command, RealmId};
 
 pub type Verdict<T = ()> = Result<T, String>;
 
@@ -441,7 +440,7 @@ impl Outcome {
 
 fn size(out: &Out) -> usize {
     let rec = |rec: &Rc<Rec>| ops::RECORD + (rec.key.len() + rec.value.len()).next_multiple_of(8);
-    let head = crate::realms::reply::HEAD;
+    let head = quorate_realms::reply::HEAD;
     head + match out {
         Out::Put(before) => before.as_ref().map_or(0, rec),
         Out::Deleted { records, .. } => 8 + records.iter().map(rec).sum::<usize>(),

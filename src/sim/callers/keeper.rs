@@ -3,19 +3,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::sum::hash128;
+use quorate_base::{Nanos, Rng};
+use quorate_doors::zk::wire::{self, xid};
+use quorate_realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::jute::{Malformed, Reader, Stat, Write, strings};
+use quorate_realms::tree::model::{Model, Watched};
+use quorate_realms::tree::ops::{code, kind, op};
+use quorate_realms::tree::read::{Query, event};
+
 use super::caller::Common;
 use super::chores::{Chore, Chores, Known};
 use super::judge::{Verdict, short};
 use super::{Line, Talks};
-use crate::base::sum::hash128;
-use crate::base::{Nanos, Rng};
-use crate::doors::zk::wire::{self, xid};
-use crate::realms::tree::acl::{OwnIds, Scheme};
-use crate::realms::tree::jute::{Malformed, Reader, Stat, Write, strings};
-use crate::realms::tree::model::{Model, Watched};
-use crate::realms::tree::ops::{code, kind, op};
-use crate::realms::tree::read::{Query, event};
-use crate::sim::net::{address, caller};
+use crate::net::{address, caller};
 
 /// What some show of themselves, and the id that it makes.
 const SECRET: &[u8] = b"user:password";

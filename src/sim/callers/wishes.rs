@@ -1,9 +1,9 @@
 //! What clients of the native door want in one world: few keys that all fight for, and folders of many that come and go
 //! at once.
 
-use crate::base::Rng;
-use crate::realms::kv::model::draw::Draw;
-use crate::realms::kv::ops::{Delete, Grant, History, Op, Put, Query, Range, Write, flag};
+use quorate_base::Rng;
+use quorate_realms::kv::model::draw::Draw;
+use quorate_realms::kv::ops::{Delete, Grant, History, Op, Put, Query, Range, Write, flag};
 
 /// What is the same for all clients of a world.
 #[derive(Clone, Debug)]

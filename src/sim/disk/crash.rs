@@ -1,8 +1,9 @@
 //! What becomes of the requests under way when a process or its machine ends.
 
+use quorate_base::ports::File;
+use quorate_base::{Block, Nanos, PAGE};
+
 use super::{SECTOR, VirtualDisk, Work};
-use crate::base::{Block, Nanos, PAGE};
-use crate::ports::File;
 
 impl VirtualDisk {
     /// The machine loses power, or (`power` false) only the process dies and the kernel finishes what it has.

@@ -1,8 +1,9 @@
 //! The same disk before a loop runs: recovery waits for each call, and the machine may die in the midst of a write.
 
+use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::{Block, Nanos, PAGE};
+
 use super::{VirtualDisk, fault};
-use crate::base::{Block, Nanos, PAGE};
-use crate::ports::{DiskFault, File, Media};
 
 impl Media for VirtualDisk {
     /// Whoever waits for them takes no time here: it is as if the node had started later.

@@ -1,7 +1,8 @@
+use quorate_base::ports::Media;
+use quorate_base::{Chain, ClusterId, Epoch};
+use quorate_journal::Builder;
+
 use super::*;
-use crate::base::{Chain, ClusterId, Epoch};
-use crate::journal::Builder;
-use crate::ports::Media;
 
 fn disk(seed: u64) -> VirtualDisk {
     let mut disk = VirtualDisk::new(Rng::new(seed), Atlas::none());

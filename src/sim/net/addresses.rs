@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::base::NodeId;
+use quorate_base::NodeId;
 
 /// The machine of a client, which is no node.
 pub fn guest(at: usize) -> NodeId {

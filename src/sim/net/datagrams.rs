@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::NodeId;
-use crate::ports::{Datagrams, Listener};
-use crate::sim::net::{NetNews, NetWork, VirtualNet, address, node_at};
+use quorate_base::NodeId;
+use quorate_base::ports::{Datagrams, Listener};
+
+use crate::net::{NetNews, NetWork, VirtualNet, address, node_at};
 
 /// Those on their way, by their numbers.
 #[derive(Default)]

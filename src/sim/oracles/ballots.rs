@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::{Epoch, Incarnation, Index, Member, MemberId, NodeId, Role};
-use crate::replica::{LastEntry, Replica};
-use crate::sim::disk::VirtualDisk;
-use crate::sim::notes::Notes;
-use crate::sim::oracles::Oracles;
+use quorate_base::{Epoch, Incarnation, Index, Member, MemberId, NodeId, Role};
+use quorate_replica::{LastEntry, Replica};
+
+use crate::disk::VirtualDisk;
+use crate::notes::Notes;
+use crate::oracles::Oracles;
 
 /// What is remembered of all elections so far.
 #[derive(Default)]

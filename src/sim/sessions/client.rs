@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::{Nanos, Rng};
+use quorate_doors::zk::wire;
+use quorate_realms::tree::acl;
+use quorate_realms::tree::jute::{Malformed, Reader, Stat, Write};
+use quorate_realms::tree::ops::{code, op};
+
 use super::{Tally, Verdict};
-use crate::base::{Nanos, Rng};
-use crate::doors::zk::wire;
-use crate::realms::tree::acl;
-use crate::realms::tree::jute::{Malformed, Reader, Stat, Write};
-use crate::realms::tree::ops::{code, op};
 
 const PATHS: u64 = 4;
 

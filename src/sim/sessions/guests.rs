@@ -4,17 +4,18 @@
 //! In peace they play a scene that chance would hardly ever bring: nobody writes for a while, then the lead changes
 //! hands with a write under way, and back again, and some have fallen silent.
 
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Nanos, NodeId, Rng};
+use quorate_pipeline::parcel::Ask;
+
 use super::Tally;
 use super::client::{Client, Until};
 use super::roll::Roll;
-use crate::base::{ConnId, Nanos, NodeId, Rng};
-use crate::pipeline::parcel::Ask;
-use crate::ports::Net;
-use crate::sim::faults::{Fault, Swarm};
-use crate::sim::machine::Machine;
-use crate::sim::net::{NetNews, address, guest as machine};
-use crate::sim::phases::Phase;
-use crate::sim::world::{Event, World};
+use crate::faults::{Fault, Swarm};
+use crate::machine::Machine;
+use crate::net::{NetNews, address, guest as machine};
+use crate::phases::Phase;
+use crate::world::{Event, World};
 
 /// How long a client waits for a connection: longer than the network takes to say that there is none. A server that dies as
 /// it accepts is never heard of again.
@@ -149,16 +150,16 @@ impl Guests {
 }
 
 impl World {
-    pub(in crate::sim) fn is_hushed(&self) -> bool {
+    pub(crate) fn is_hushed(&self) -> bool {
         self.guests.as_ref().is_some_and(|guests| guests.is_hushed())
     }
 
-    pub(in crate::sim) fn guests_unrest(&self) -> Option<String> {
+    pub(crate) fn guests_unrest(&self) -> Option<String> {
         self.guests.as_ref()?.unrest()
     }
 
     /// A client's time to act.
-    pub(in crate::sim) fn step_guest(&mut self, at: usize) {
+    pub(crate) fn step_guest(&mut self, at: usize) {
         let Some(mut guests) = self.guests.take() else { return };
         let doors = self.doors();
         let calm = self.phase != Phase::Storm && guests.scene != Scene::NotYet;
@@ -237,7 +238,7 @@ impl World {
     }
 
     /// News of the network for a client.
-    pub(in crate::sim) fn tell_guest(&mut self, at: usize, news: NetNews) {
+    pub(crate) fn tell_guest(&mut self, at: usize, news: NetNews) {
         let Some(mut guests) = self.guests.take() else { return };
         let now = self.now;
         self.net.now = now;
@@ -289,7 +290,7 @@ impl World {
     }
 
     /// A node takes in bytes of a client, by the connection that this one speaks over, or by an older one.
-    pub(in crate::sim) fn overhear(&mut self, node: NodeId, from: usize, current: bool) {
+    pub(crate) fn overhear(&mut self, node: NodeId, from: usize, current: bool) {
         let Some(guests) = &mut self.guests else { return };
         let client = &guests.list[from].client;
         let open = current && client.open && !client.leaves();
@@ -297,7 +298,7 @@ impl World {
     }
 
     /// After a turn of a node in which its edge sent something, or nothing.
-    pub(in crate::sim) fn judge_sessions(&mut self, node: NodeId, spoke: bool) {
+    pub(crate) fn judge_sessions(&mut self, node: NodeId, spoke: bool) {
         let Some(guests) = &mut self.guests else { return };
         let machine = &self.machines[usize::from(node.0) - 1];
         let calm = (self.phase != Phase::Storm).then(|| self.since_storm.max(self.net.shaken_at));
@@ -310,19 +311,19 @@ impl World {
         }
     }
 
-    pub(in crate::sim) fn watch_links(&mut self) {
+    pub(crate) fn watch_links(&mut self) {
         if let Some(guests) = &mut self.guests {
             guests.roll.watch_links(&self.net, self.swarm.voters, self.now);
         }
     }
 
-    pub(in crate::sim) fn judge_guests(&self) -> Result<(), String> {
+    pub(crate) fn judge_guests(&self) -> Result<(), String> {
         let Some(guests) = &self.guests else { return Ok(()) };
         let found = self.machines.iter().filter(|machine| machine.wanted);
         found.map(|machine| guests.judge(machine)).find(Result::is_err).unwrap_or(Ok(()))
     }
 
-    pub(in crate::sim) fn close_guests(&mut self) {
+    pub(crate) fn close_guests(&mut self) {
         let Some(guests) = &self.guests else { return };
         let Tally { replies, events, missed, returns, .. } = guests.tally;
         self.tally.session_replies = replies;
@@ -333,7 +334,7 @@ impl World {
     }
 
     /// The scene of peace goes on. True: it is over. `served`: peace has begun to show.
-    pub(in crate::sim) fn play_scene(&mut self, served: bool) -> bool {
+    pub(crate) fn play_scene(&mut self, served: bool) -> bool {
         let Some(guests) = &self.guests else { return served };
         let (now, timeout, scene) = (self.now, guests.timeout, guests.scene);
         let spent = now.since(guests.since);

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use quorate_base::ports::Ended;
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin, Rng};
+use quorate_doors::Bounds;
+use quorate_doors::Doors;
+use quorate_doors::zk::{self, Board, Config, Zk};
+use quorate_pipeline::edge::Limits;
+use quorate_pipeline::edge::rig::{Rig, conn};
+use quorate_pipeline::parcel::{EdgeIn, EdgeOut, Intake, Outcomes, Reads};
+use quorate_realms::machine::Machine;
+use quorate_state::snapshot::{Loader, Slice};
+
 use super::{Entry, Flaw, NODES};
-use crate::base::{BootCount, Index, Nanos, NodeId, Origin, Rng};
-use crate::doors::Bounds;
-use crate::doors::Doors;
-use crate::doors::zk::{self, Board, Config, Zk};
-use crate::pipeline::edge::Limits;
-use crate::pipeline::edge::rig::{Rig, conn};
-use crate::pipeline::parcel::{EdgeIn, EdgeOut, Intake, Outcomes, Reads};
-use crate::ports::Ended;
-use crate::realms::machine::Machine;
-use crate::state::snapshot::{Loader, Slice};
 
 /// How long a node may take to learn that it is cut off.
 const NOTICE: Nanos = Nanos(3_000_000);

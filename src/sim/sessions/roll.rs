@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Epoch, Index, Nanos, NodeId};
-use crate::sim::faults::{Fault, Swarm};
-use crate::sim::machine::Machine;
-use crate::sim::net::VirtualNet;
-use crate::sim::oracles::Oracles;
+use quorate_base::{Epoch, Index, Nanos, NodeId};
+
+use crate::faults::{Fault, Swarm};
+use crate::machine::Machine;
+use crate::net::VirtualNet;
+use crate::oracles::Oracles;
 
 /// How late a session may end in peace: a round of touches, the leader's turn, the log.
 const LATE: Nanos = Nanos(1_000_000_000);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::{Nanos, Rng};
+
 use super::client::Client;
 use super::node::Node;
 use super::{TIMEOUT_MS, Tally, Verdict};
-use crate::base::{Nanos, Rng};
 
 pub struct Visitor {
     pub client: Client,

@@ -1,8 +1,9 @@
 //! No snapshot is given away before another is loaded.
 
+use quorate_base::sum;
+use quorate_state::snapshot::VERSION;
+
 use super::*;
-use crate::base::sum;
-use crate::state::snapshot::VERSION;
 
 const ONE: NodeId = NodeId(1);
 

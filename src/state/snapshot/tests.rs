@@ -1,6 +1,7 @@
+use quorate_base::Rng;
+
 use super::*;
-use crate::base::Rng;
-use crate::state::trail::Turn;
+use crate::trail::Turn;
 
 fn tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
     let fill = |&size: &u64| {

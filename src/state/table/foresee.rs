@@ -87,7 +87,7 @@ fn fetch_lines(page: &Page, at: usize, lines: usize) {
 
 /// Prefetches a cache line.
 #[inline]
-pub(in crate::state) fn fetch(at: *const u8) {
+pub(crate) fn fetch(at: *const u8) {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: a prefetch has no effect that the program can observe, and does not fault at any address.
     unsafe {

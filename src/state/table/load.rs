@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use quorate_base::sum::hash64;
+
 use super::inner::{FANOUT, Inner, Node};
 use super::page::{self, Key, PAGE_MAX, Page};
 use super::tray::Tray;
 use super::{KEY_MAX, Table, content};
-use crate::base::sum::hash64;
 
 /// Records must be in strictly ascending order of keys, none of them longer than `KEY_MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

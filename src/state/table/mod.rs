@@ -22,16 +22,15 @@ mod tray;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::base::sum::{hash64, hash128_seeded};
-
 pub use cursor::{Ascend, Descend};
 use foresee::Ahead;
-pub(in crate::state) use foresee::fetch;
+pub(crate) use foresee::fetch;
 pub use frozen::Frozen;
 use inner::{Children, Inner, Node};
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
 use page::{Page, Put, View};
+use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
 
 /// The longest key, in bytes. Realms refuse longer ones before they get here.

@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use proptest::prelude::*;
+use quorate_base::Rng;
 
 use super::*;
-use crate::base::Rng;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 type Records = std::vec::IntoIter<(Vec<u8>, Vec<u8>)>;

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::state::table::fetch;
+use crate::table::fetch;
 
 /// Entries in a chunk. A list of chunks can grow without copying their content.
 const CHUNK: usize = 4096;

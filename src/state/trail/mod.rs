@@ -16,11 +16,11 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::sum::{hash64, hash128_seeded};
-use crate::state::table::OutOfOrder;
-
 pub use frozen::FrozenTrail;
 use links::Links;
+use quorate_base::sum::{hash64, hash128_seeded};
+
+use crate::table::OutOfOrder;
 
 /// A block is full with the entry that reaches this size. 4 GiB are eight thousand blocks, which take less than a millisecond
 /// to freeze.

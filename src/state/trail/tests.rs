@@ -1,5 +1,6 @@
+use quorate_base::Rng;
+
 use super::*;
-use crate::base::Rng;
 
 /// A simple model of a trail: all entries by number, each with the one that it follows.
 #[derive(Default)]

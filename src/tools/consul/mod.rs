@@ -14,12 +14,13 @@ mod said;
 mod settings;
 mod tls;
 
-use crate::doors::consul::VERSION;
-use crate::drive;
-use crate::tools::serve;
 use keys::KEYS;
+use quorate_doors::consul::VERSION;
+use quorate_drive as drive;
 use said::Stop;
 use settings::{Plan, Settings};
+
+use crate::tools::serve;
 
 pub fn run(args: &[String]) -> Result<(), String> {
     let flags = match args.split_first() {

@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_wire::hcl;
 use serde_json::{Map, Value};
 
 use super::keys::{self, Does, Key};
 use super::settings::Settings;
-use crate::wire::hcl;
 
 /// Why the server does not start.
 #[derive(Debug, PartialEq, Eq)]

@@ -3,16 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use quorate_base::keys::{Listen, per_address};
+use quorate_base::span;
+use quorate_base::sum::hash128;
+use quorate_doors::consul::IN_TLS;
+use quorate_doors::native;
+use quorate_drive::config::{self, ByHost, Clients, Config};
 use serde_json::Value;
 
 use super::register::Definition;
 use super::tls::Tls;
-use crate::base::keys::{Listen, per_address};
-use crate::base::span;
-use crate::base::sum::hash128;
-use crate::config::{self, ByHost, Clients, Config};
-use crate::doors::consul::IN_TLS;
-use crate::doors::native;
 
 /// The values as given; empty or `None` if left out.
 pub struct Settings {
@@ -322,9 +322,10 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::hcl;
+
     use super::super::said::{Said, read};
     use super::*;
-    use crate::wire::hcl;
 
     fn plan(flags: &[&str], file: &str) -> Result<Plan, String> {
         let mut settings = Settings::default();

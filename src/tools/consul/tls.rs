@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use quorate_tls::Paths;
 use serde_json::Value;
 
 use super::settings::{switch, text};
-use crate::tls::Paths;
 
 /// The keys for one port, or the defaults for all ports. Empty or `None`: left out.
 #[derive(Default)]

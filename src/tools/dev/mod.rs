@@ -11,9 +11,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::tools::http;
 use control::Control;
 use nodes::{Cluster, Node};
+
+use crate::tools::http;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -36,7 +37,7 @@ pub struct Args {
     cores: Option<usize>,
     /// Disk space for all nodes together, such as 20G [default: the space of the file system]
     #[arg(long)]
-    disk: Option<crate::config::Size>,
+    disk: Option<quorate_drive::config::Size>,
 }
 
 #[derive(clap::Subcommand)]

@@ -8,9 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::config;
-use crate::doors;
-use crate::drive;
+use quorate_doors as doors;
+use quorate_drive as drive;
+use quorate_drive::config;
+
 use crate::tools::dev::at;
 use crate::tools::serve;
 

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use quorate_drive::config::Config;
+use quorate_wire::tar;
 use serde_json::{Value, json};
 
 use super::secrets::Scrubber;
-use crate::config::Config;
-use crate::wire::tar;
 
 /// Only the end of a log file is included.
 const LOG_MAX: usize = 16 << 20;

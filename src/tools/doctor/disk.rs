@@ -6,11 +6,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quorate_base::{BlockMut, PAGE};
+use quorate_drive::config::Config;
+use quorate_drive::room;
+use quorate_journal::{Params, Room, TooSmall};
+
 use super::Report;
-use crate::base::{BlockMut, PAGE};
-use crate::config::Config;
-use crate::drive::room;
-use crate::journal::{Params, Room, TooSmall};
 use crate::tools::table::{bytes, millis};
 
 /// The number of pages to write, one after the other.

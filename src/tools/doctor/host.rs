@@ -1,8 +1,9 @@
 //! Checks the host's clock, io_uring and limits.
 
+use quorate_drive as drive;
+use quorate_drive::config::{Config, Runtime};
+
 use super::Report;
-use crate::config::{Config, Runtime};
-use crate::drive;
 
 pub fn clock(report: &mut Report) {
     // SAFETY: all zeros are a valid `timex` that asks for no change; the kernel fills it.

@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use quorate_base::date;
+use quorate_drive::config::{self, Config};
+use quorate_drive::{self as drive, Dir, DirError, admin};
+use quorate_tls as tls;
 use serde_json::{Value, json};
 
-use crate::base::date;
-use crate::config::{self, Config};
-use crate::drive::{self, Dir, DirError, admin};
-use crate::tls;
 use crate::tools::http::{self, Door};
 use crate::tools::status::{list, verdict};
 

@@ -4,9 +4,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
+use quorate_drive as drive;
+use quorate_drive::config::Config;
+
 use super::{Report, Running};
-use crate::config::Config;
-use crate::drive;
 
 pub fn all(config: &Config, running: Option<&Running>, report: &mut Report) {
     let doors = config.listen.iter().map(|(door, at)| (drive::door_name(*door), *at));

@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use quorate_drive::config::Config;
 use regex::Regex;
-
-use crate::config::Config;
 
 const LEFT_OUT: &str = "(left out)";
 
@@ -55,8 +54,9 @@ impl Scrubber {
 
 #[cfg(test)]
 mod tests {
+    use quorate_drive::config::Args;
+
     use super::*;
-    use crate::config::Args;
 
     #[test]
     fn what_opens_doors_is_left_out_and_all_else_stays() {

@@ -1,7 +1,8 @@
 //! The table of etcd's flags: what each sets here, or why it has no effect. `ETCD_` variables and the configuration file use the
 //! same names.
 
-use crate::base::span;
+use quorate_base::span;
+
 use crate::tools::etcd::settings::Settings;
 use crate::tools::etcd::urls;
 

@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::{ClusterId, Incarnation, Member, Membership, NodeId};
-use crate::tls;
+use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
+use quorate_tls as tls;
+
 use crate::tools::etcd::settings::Plan;
 use crate::tools::etcd::urls::Url;
 use crate::tools::fellows::{self, Answer};

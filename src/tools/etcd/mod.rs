@@ -10,17 +10,18 @@
 mod flags;
 mod join;
 mod said;
+mod self_signed;
 mod settings;
 mod urls;
 
-use crate::config::Config;
-use crate::doors::etcd::VERSION;
-use crate::drive;
-use crate::tls;
-use crate::tools::serve;
 use flags::{Does, FLAGS};
+use quorate_doors::etcd::VERSION;
+use quorate_drive as drive;
+use quorate_drive::config::Config;
 use said::{Said, Stop};
 use settings::{Plan, Settings};
+
+use crate::tools::serve;
 
 /// The exit status of etcd for an invalid command line.
 const USAGE: i32 = 2;
@@ -49,7 +50,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
     }
     settle(&mut plan)?;
     for (paths, hosts, years) in std::mem::take(&mut plan.made) {
-        tls::make(&paths.cert, &paths.key, hosts, years).map_err(|e| e.to_string())?;
+        self_signed::make(&paths.cert, &paths.key, hosts, years)?;
     }
     drive::serve(plan.config, None).map_err(|e| e.to_string())
 }

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::sum::hash128;
-use crate::base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, span};
-use crate::config::{self, ByHost, Config, Listen};
-use crate::doors::{etcd, native};
-use crate::ports::Listener;
-use crate::realms::kv::ops::{Allowance, Keep};
-use crate::tls::{self, Names};
+use quorate_base::ports::Listener;
+use quorate_base::sum::hash128;
+use quorate_base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, span};
+use quorate_doors::{etcd, native};
+use quorate_drive::config::{self, ByHost, Config, Listen};
+use quorate_realms::kv::ops::{Allowance, Keep};
+use quorate_tls::{self as tls, Names};
+
 use crate::tools::etcd::urls::{self, Url};
 
 /// Certificate settings, for clients or for peers.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::base::host_of;
+use quorate_base::host_of;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {

@@ -8,14 +8,15 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::base::Index;
-use crate::config;
-use crate::doors::consul::archive::{Back, Reader};
-use crate::doors::consul::usual_name;
-use crate::drive;
-use crate::realms::Machine;
-use crate::realms::catalog::Catalog;
-use crate::realms::catalog::restore::Import;
+use quorate_base::Index;
+use quorate_doors::consul::archive::{Back, Reader};
+use quorate_doors::consul::usual_name;
+use quorate_drive as drive;
+use quorate_drive::config;
+use quorate_realms::Machine;
+use quorate_realms::catalog::Catalog;
+use quorate_realms::catalog::restore::Import;
+
 use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]

@@ -9,16 +9,16 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_base::{ClusterId, Index};
+use quorate_bolt::records::{self, Change, Lease, Meta};
+use quorate_bolt::{Database, Error, Source};
+use quorate_drive as drive;
+use quorate_drive::config;
+use quorate_realms::Machine;
+use quorate_realms::kv::ops::Permission;
+use quorate_realms::kv::{Import, Kv, Past};
 use ring::hmac;
 
-use crate::base::{ClusterId, Index};
-use crate::bolt::records::{self, Change, Lease, Meta};
-use crate::bolt::{Database, Error, Source};
-use crate::config;
-use crate::drive;
-use crate::realms::Machine;
-use crate::realms::kv::ops::Permission;
-use crate::realms::kv::{Import, Kv, Past};
 use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]
@@ -172,7 +172,7 @@ fn take_in(database: &mut Database<Data>, bump: u64, cluster: ClusterId) -> Resu
 }
 
 fn past<'a>(change: &Change<'a>) -> Past<'a> {
-    let record = crate::realms::kv::ops::Record {
+    let record = quorate_realms::kv::ops::Record {
         key: change.key,
         value: change.value,
         modified: change.revision.main,

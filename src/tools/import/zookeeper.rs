@@ -6,12 +6,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::Index;
-use crate::config;
-use crate::drive;
-use crate::realms::Machine;
-use crate::realms::tree::import::log::{Log, Next};
-use crate::realms::tree::import::{Damaged, State, snapshot};
+use quorate_base::Index;
+use quorate_drive as drive;
+use quorate_drive::config;
+use quorate_realms::Machine;
+use quorate_realms::tree::import::log::{Log, Next};
+use quorate_realms::tree::import::{Damaged, State, snapshot};
+
 use crate::tools::import::Chunks;
 use crate::tools::zoo_cfg;
 

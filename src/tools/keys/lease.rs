@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
+use quorate_client::{Client, Grant};
 use serde_json::json;
 
 use super::{Done, Form, lease_id, print};
-use crate::client::{Client, Grant};
 
 #[derive(clap::Subcommand)]
 pub enum Lease {

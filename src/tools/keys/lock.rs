@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_client::{Client, Grant, History, Put, Range, flag};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::{Done, Failure, Servers, end_of};
-use crate::client::{Client, Grant, History, Put, Range, flag};
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_client::{Client, Config, Error, Kv, Tls};
 use serde_json::{Map, Value, json};
 
-use crate::client::{Client, Config, Error, Kv, Tls};
 use crate::tools::nodes::named_in;
 
 /// The exit statuses, for scripts.

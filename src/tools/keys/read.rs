@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use quorate_client::{Change, Client, History, Range, flag};
 use serde_json::json;
 
 use super::{Done, Form, NO, in_json, print, range_of};
-use crate::client::{Change, Client, History, Range, flag};
 
 #[derive(clap::Args)]
 #[group(skip)]

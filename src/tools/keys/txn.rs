@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
+use quorate_client::{Client, Compare, Delete, Must, Node, Outcome, Put, Range, Step, Target, Txn};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Done, NO, in_json, print, range_of};
-use crate::client::{Client, Compare, Delete, Must, Node, Outcome, Put, Range, Step, Target, Txn};
 
 pub const FORM: &str = r#"Each part may be left out:
 

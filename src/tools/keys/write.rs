@@ -3,10 +3,10 @@
 use std::io::Read;
 use std::process::ExitCode;
 
+use quorate_client::{self as client, Client, Delete};
 use serde_json::json;
 
 use super::{Done, Form, NO, lease_id, print, range_of};
-use crate::client::{self, Client, Delete};
 
 #[derive(clap::Args)]
 #[group(skip)]

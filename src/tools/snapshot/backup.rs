@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_base::{Nanos, date, span};
+use quorate_drive as drive;
+use quorate_journal::snapshot::Trailer;
+
 use super::save;
-use crate::base::{Nanos, date, span};
-use crate::drive;
-use crate::journal::snapshot::Trailer;
 use crate::tools::nodes::Nodes;
 
 #[derive(clap::Args)]
@@ -132,8 +133,9 @@ fn surplus(folder: &Path, family: &str, keep: usize) -> io::Result<Vec<PathBuf>>
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{Build, ClusterId, Index};
+
     use super::*;
-    use crate::base::{Build, ClusterId, Index};
 
     #[test]
     fn only_the_oldest_of_the_same_cluster_go() {

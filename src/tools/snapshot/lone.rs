@@ -4,11 +4,11 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::base::{Block, Index, PAGE};
-use crate::journal::snapshot::{BadSnapshot, Checked, Trailer, check};
-use crate::ports::{self, DiskFault, Media};
-use crate::realms::Machine;
-use crate::state::snapshot::Loader;
+use quorate_base::ports::{self, DiskFault, Media};
+use quorate_base::{Block, Index, PAGE};
+use quorate_journal::snapshot::{BadSnapshot, Checked, Trailer, check};
+use quorate_realms::Machine;
+use quorate_state::snapshot::Loader;
 
 pub struct Lone {
     pub path: PathBuf,

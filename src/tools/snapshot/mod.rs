@@ -8,12 +8,12 @@ mod save;
 
 use std::path::PathBuf;
 
-use crate::config;
-use crate::drive;
-use crate::tools::nodes::Nodes;
-
 pub use lone::load;
+use quorate_drive as drive;
+use quorate_drive::config;
 pub use save::publish;
+
+use crate::tools::nodes::Nodes;
 
 #[derive(clap::Args)]
 pub struct Args {

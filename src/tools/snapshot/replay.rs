@@ -6,16 +6,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_base::ports::{File, Media};
+use quorate_base::{Block, BlockMut, Index, date};
+use quorate_drive::{Dir, Files};
+use quorate_journal::parcel::Base;
+use quorate_journal::{Batch, Examined, Expect, Params, examine, snapshot};
+use quorate_realms::machine::Applied;
+use quorate_realms::{Effects, Machine, Stamp};
+use quorate_state::Command;
+
 use super::lone::{self, Lone};
 use super::publish;
-use crate::base::{Block, BlockMut, Index, date};
-use crate::drive::{Dir, Files};
-use crate::journal::parcel::Base;
-use crate::journal::{Batch, Examined, Expect, Params, examine, snapshot};
-use crate::ports::{File, Media};
-use crate::realms::machine::Applied;
-use crate::realms::{Effects, Machine, Stamp};
-use crate::state::Command;
 use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]

@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quorate_journal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
 use super::lone;
-use crate::journal::snapshot::Trailer;
 use crate::tools::http::{self, Door};
 use crate::tools::nodes::{self, Nodes};
 

@@ -5,13 +5,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_base::ports::Listener;
+use quorate_base::sum::hash128;
+use quorate_base::{ClusterId, MEMBERS_MAX, NodeId};
+use quorate_drive::config::{self, ByHost, Clients, Config};
+use quorate_realms::tree::servers::Server;
+use quorate_tls as tls;
+
 use super::Around;
-use crate::base::sum::hash128;
-use crate::base::{ClusterId, MEMBERS_MAX, NodeId};
-use crate::config::{self, ByHost, Clients, Config};
-use crate::ports::Listener;
-use crate::realms::tree::servers::Server;
-use crate::tls;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Ensemble {

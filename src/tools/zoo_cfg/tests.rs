@@ -1,6 +1,7 @@
+use quorate_base::NodeId;
+use quorate_base::ports::Listener;
+
 use super::*;
-use crate::base::NodeId;
-use crate::ports::Listener;
 
 /// Maps the file as on the host `own`, with this `id` in `myid`.
 fn mapped_on(own: &str, text: &str, id: &str) -> Result<Zoo, String> {

@@ -3,10 +3,10 @@
 
 mod parse;
 
+use parse::{Operator, Tree};
 use serde_json::Value;
 
 use super::pattern::{self, Pattern};
-use parse::{Operator, Tree};
 
 /// What a selector may lead to. Fields that rows leave out have their type's empty value.
 #[derive(Debug, PartialEq)]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::wire::hpack;
+use crate::hpack;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Path(String);

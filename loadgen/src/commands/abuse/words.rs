@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use crate::load::crowd::{Ask, Part, Talk};
 use crate::plan::Plan;

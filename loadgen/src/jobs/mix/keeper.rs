@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::marker::PhantomData;
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use super::{MIX, Mix, Outcome};
 use crate::clock::run_number;

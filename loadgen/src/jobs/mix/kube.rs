@@ -4,7 +4,7 @@
 
 use std::marker::PhantomData;
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use super::{MIX, Mix, Outcome, WATCH};
 use crate::jobs::Party;

@@ -7,13 +7,12 @@ mod keeper;
 mod kube;
 mod txn;
 
-use hdrhistogram::Histogram;
-use serde_json::{Map, Value};
-
 pub use catalog::Catalog;
 pub use events::Events;
+use hdrhistogram::Histogram;
 pub use keeper::{Keeper, Mostly};
 pub use kube::{Kube, Traffic};
+use serde_json::{Map, Value};
 pub use txn::Mixed;
 
 use super::{JobResult, Meter, Party, SESSION_MS};

@@ -1,7 +1,7 @@
 //! etcd's `benchmark txn-mixed`, with the parameters of its rw-heatmap: every request is a transaction, which either
 //! reads up to a hundred records or writes one.
 
-use quorate::base::Rng;
+use quorate_base::Rng;
 
 use super::{MIX, Mix, Outcome};
 use crate::jobs::Party;

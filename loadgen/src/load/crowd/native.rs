@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 
-use quorate::doors::native::wire::{self, Ask as Kind, Say};
-use quorate::realms::kv::ops::{
+use quorate_protocol::ops::{
     Compare, Delete, Found, Grant, History, Must, Node, Op, Put, Query, Range, Record, Step, Target, Txn,
     reply_flag as flags,
 };
-use quorate::realms::reply::{Reply, Status};
+use quorate_protocol::reply::{Reply, Status};
+use quorate_protocol::wire::{self, Ask as Kind, Say};
 
 use super::{Ask, CHANGED, Event, HELD, NO_TAG, Part, Settings, Talk, below};
 use crate::wire::Malformed;
@@ -209,8 +209,8 @@ fn take(tags: &mut Vec<u32>, tag: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate::realms::kv::ops::{ArchivedOp, Write};
-    use quorate::realms::reply;
+    use quorate_protocol::ops::{ArchivedOp, Write};
+    use quorate_protocol::reply;
 
     use super::*;
 
@@ -237,9 +237,7 @@ mod tests {
         native.ask(Ask::Acquire("lock"), 2, &mut out);
         let write = Write::open(&out[wire::HEAD..]).expect("an archive");
         let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
-        let quorate::realms::kv::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else {
-            panic!("no put")
-        };
+        let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else { panic!("no put") };
         assert_eq!((put.lease.to_native(), txn.nodes[0].compares.len()), (7, 1));
         native.ask(Ask::Acquire("lock"), 3, &mut out);
         let both = [

@@ -7,12 +7,11 @@ mod page;
 mod plot;
 mod tables;
 
-pub use folder::{NOISE, VERDICTS};
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+pub use folder::{NOISE, VERDICTS};
 
 use crate::words::{Exit, Failure};
 

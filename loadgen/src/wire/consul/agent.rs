@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::Write;
 
-use quorate::wire::response::{Response, take_response};
+use quorate_wire::response::{Response, take_response};
 
 use crate::wire::Malformed;
 use crate::wire::access::Access;

@@ -1,5 +1,9 @@
 //! Checks of the host that asks: made, refreshed by whoever they are about, and listed.
 
+use quorate_base::Nanos;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::Check;
+use quorate_realms::catalog::{HOST, State};
 use serde_json::{Map, Value};
 
 use super::super::catalog::decode;
@@ -13,10 +17,6 @@ use super::super::request::Asked;
 use super::super::rights::{Access, On};
 use super::super::{Scene, rows, shapes};
 use super::unfit;
-use crate::base::Nanos;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::Check;
-use crate::realms::catalog::{HOST, State};
 
 /// Bytes of its output that a check keeps.
 pub const OUTPUT_MAX: usize = 4096;

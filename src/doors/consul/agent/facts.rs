@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
+use quorate_base::{Nanos, date};
+use quorate_observe::Published;
+use quorate_realms::catalog::State;
 use serde_json::{Value, json};
 
 use super::super::Scene;
 use super::super::json::put_value;
 use super::super::reply::{Refused, Reply, Stopped};
 use super::super::request::Asked;
-use crate::base::{Nanos, date};
-use crate::observe::Published;
-use crate::realms::catalog::State;
 
 /// A file that the kernel writes; empty if there is none.
 fn read(scene: &Scene<'_>, path: &str) -> String {

@@ -1,5 +1,8 @@
 //! `/v1/agent/health/service/`: how the services of the host that asks are, as a status that a load balancer understands.
 
+use quorate_realms::catalog::records::{Check, Service};
+use quorate_realms::catalog::{HOST, State};
+
 use super::super::json::{Object, put_list, put_text};
 use super::super::records::fields;
 use super::super::reply::{Refused, Reply, Stopped};
@@ -7,8 +10,6 @@ use super::super::request::Asked;
 use super::super::rights::{Access, On};
 use super::super::{Scene, health};
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::realms::catalog::records::{Check, Service};
-use crate::realms::catalog::{HOST, State};
 
 /// From the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

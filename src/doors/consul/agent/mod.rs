@@ -5,10 +5,13 @@ pub mod facts;
 pub mod health;
 pub mod monitor;
 pub mod services;
-#[cfg(test)]
-mod tests;
 
 use std::sync::atomic::Ordering;
+
+use quorate_realms::Member;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::Node;
+use quorate_realms::catalog::{HOST, State};
 
 use super::host;
 use super::json::{Object, put_list, put_value};
@@ -18,10 +21,6 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::{Guard, On};
 use super::{DATACENTER, Scene, VERSION, rows};
-use crate::realms::Member;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::Node;
-use crate::realms::catalog::{HOST, State};
 
 /// How a member is, in Serf's numbers.
 const ALIVE: u64 = 1;

@@ -1,14 +1,14 @@
 //! `/v1/agent/monitor`: the server's log as it is written, until its reader hangs up.
 
+use quorate_base::Nanos;
+use quorate_observe::lines::{self, Line};
+use quorate_wire::chunks::put_chunk;
 use tracing::Level;
 
 use super::super::Scene;
 use super::super::json::Object;
 use super::super::reply::{Refused, Reply, Stopped};
 use super::super::request::Asked;
-use crate::base::Nanos;
-use crate::observe::lines::{self, Line};
-use crate::wire::chunks::put_chunk;
 
 /// Between two looks at the log.
 pub const PAUSE: Nanos = Nanos(200_000_000);

@@ -2,6 +2,12 @@
 
 use std::net::IpAddr;
 
+use quorate_base::sum::hash128;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Check, Service};
+use quorate_realms::catalog::tables::key;
+use quorate_realms::catalog::topics::Notice;
+use quorate_realms::catalog::{SERVERS, State};
 use serde_json::{Map, Value, json};
 
 use super::super::catalog::{ServiceParts, decode};
@@ -16,12 +22,6 @@ use super::super::rights::{Access, On};
 use super::super::{DATACENTER, Scene, rows, shapes};
 use super::checks::{self, Draft, is_status};
 use super::unfit;
-use crate::base::sum::hash128;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Check, Service};
-use crate::realms::catalog::tables::key;
-use crate::realms::catalog::topics::Notice;
-use crate::realms::catalog::{SERVERS, State};
 
 pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     let mut object = decode(&asked.body)?;

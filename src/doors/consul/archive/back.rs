@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Entry, Setting};
+use quorate_realms::catalog::{HOST, SERVERS};
+use quorate_wire::msgpack::Value;
 use serde_json::{Map, Value as Json};
 
 use super::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, grants};
-use crate::doors::consul::catalog::put_registration;
-use crate::doors::consul::coordinates::put_coordinate;
-use crate::doors::consul::kv::VALUE_MAX;
-use crate::doors::consul::ops::Ops;
-use crate::doors::consul::queries::put_definition;
-use crate::doors::consul::sessions::{self, with_session};
-use crate::doors::consul::shapes;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Entry, Setting};
-use crate::realms::catalog::{HOST, SERVERS};
-use crate::wire::msgpack::Value;
+use crate::catalog::put_registration;
+use crate::coordinates::put_coordinate;
+use crate::kv::VALUE_MAX;
+use crate::ops::Ops;
+use crate::queries::put_definition;
+use crate::sessions::{self, with_session};
+use crate::shapes;
 
 pub struct Back {
     ops: Ops,

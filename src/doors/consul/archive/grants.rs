@@ -2,20 +2,20 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::date;
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_wire::msgpack::{Value, put_json, put_map, put_raw};
 use serde_json::{Map, Value as Json};
 
 use super::back::{number, text};
-use crate::base::date;
-use crate::doors::consul::acl::{self, hashed};
-use crate::doors::consul::identities::of_identities;
-use crate::doors::consul::ops::Ops;
-use crate::doors::consul::policies::compile;
-use crate::doors::consul::{sessions, shapes};
-use crate::realms::catalog::State;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::ops::{Op, Verb};
-use crate::realms::catalog::records::{Grant, Id};
-use crate::wire::msgpack::{Value, put_json, put_map, put_raw};
+use crate::acl::{self, hashed};
+use crate::identities::of_identities;
+use crate::ops::Ops;
+use crate::policies::compile;
+use crate::{sessions, shapes};
 
 /// From the year 1, by which Go counts, to 1970.
 const EPOCH: u64 = 62_135_596_800;

@@ -3,11 +3,11 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
+use quorate_wire::msgpack::Value;
+use quorate_wire::tar::{self, BLOCK};
 use ring::digest::{Context, SHA256};
 
 use super::back::Back;
-use crate::wire::msgpack::Value;
-use crate::wire::tar::{self, BLOCK};
 
 /// Unpacked at a time: a few bytes can stand for a thousand times as many.
 const STEP: usize = 4 << 10;

@@ -1,21 +1,22 @@
 //! `PUT /v1/snapshot`: takes an archive while it comes, hands its records on to the log in slices, and has them take the place
 //! of all that there is once the archive has proven sound.
 
+use quorate_door::{Cx, Outcome, Stop};
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::fields::PutFields;
+use quorate_realms::catalog::ops::{GIVEN_UP, NOT_DONE, RESTORE, STAGE};
+use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::restore::put_stage;
+use quorate_realms::reply;
+use quorate_wire::chunks::{Chunk, take_chunk};
+
 use super::Reader;
 use super::back::Back;
-use crate::doors::consul::host::{id_of, usual_name};
-use crate::doors::consul::reply::{Refused, Reply};
-use crate::doors::consul::request::Asked;
-use crate::doors::consul::session::{Coming, Doing, LOST, PATIENCE, Session};
-use crate::doors::consul::{Consul, Scene, write};
-use crate::doors::{Cx, Outcome, Stop};
-use crate::realms::catalog::State;
-use crate::realms::catalog::fields::PutFields;
-use crate::realms::catalog::ops::{GIVEN_UP, NOT_DONE, RESTORE, STAGE};
-use crate::realms::catalog::records::Id;
-use crate::realms::catalog::restore::put_stage;
-use crate::realms::reply;
-use crate::wire::chunks::{Chunk, take_chunk};
+use crate::host::{id_of, usual_name};
+use crate::reply::{Refused, Reply};
+use crate::request::Asked;
+use crate::session::{Coming, Doing, LOST, PATIENCE, Session};
+use crate::{Consul, Scene, write};
 
 /// Operations of one command.
 const SLICE: usize = 128 << 10;
@@ -112,17 +113,13 @@ impl Restore {
 
 impl Session {
     /// Goes on with what has come already. More is offered to `take_archive`.
-    pub(in crate::doors::consul) fn begin_archive(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
+    pub(crate) fn begin_archive(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
         self.doing = Doing::Restoring(restore);
         self.take_archive(cx, &mut &[][..]);
     }
 
     /// Takes what has come of an archive. `None`: it is through, and other requests may follow.
-    pub(in crate::doors::consul) fn take_archive(
-        &mut self,
-        cx: &mut Cx<'_>,
-        rest: &mut &[u8],
-    ) -> Option<Stop> {
+    pub(crate) fn take_archive(&mut self, cx: &mut Cx<'_>, rest: &mut &[u8]) -> Option<Stop> {
         let mut restore = match std::mem::take(&mut self.doing) {
             Doing::Restoring(restore) => restore,
             other => {
@@ -183,7 +180,7 @@ impl Session {
     }
 
     /// Whoever sends next to nothing holds up others who have a snapshot to restore.
-    pub(in crate::doors::consul) fn look_at_archive(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
+    pub(crate) fn look_at_archive(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
         if restore.looked.is_some_and(|looked| restore.come < looked + LEAST) {
             return self.give_up(cx, &restore, Refused::new(408, "the rest of the snapshot has not come"));
         }
@@ -193,7 +190,7 @@ impl Session {
     }
 
     /// A slice is in the log, or all of it has taken its place.
-    pub(in crate::doors::consul) fn on_staged(
+    pub(crate) fn on_staged(
         &mut self,
         door: &mut Consul,
         cx: &mut Cx<'_>,

@@ -3,24 +3,24 @@
 
 use std::ops::Bound;
 
+use quorate_realms::catalog::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use quorate_realms::catalog::tables::Place;
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{State, uuid};
+use quorate_wire::gzip::{Gzip, Press};
+use quorate_wire::msgpack::{put_json, put_list, put_map, put_number, put_raw};
+use quorate_wire::tar;
 use ring::digest::{Context, SHA256, digest};
 use serde_json::{Value, json};
 
 use super::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, grants};
-use crate::doors::consul::Scene;
-use crate::doors::consul::host::{id_of, shown_address};
-use crate::doors::consul::queries::put_plain;
-use crate::doors::consul::records::{fields, put_check, put_node, put_service, put_session};
-use crate::doors::consul::reply::{Reply, Stopped};
-use crate::doors::consul::request::Asked;
-use crate::doors::consul::shapes::nanos;
-use crate::realms::catalog::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
-use crate::realms::catalog::tables::Place;
-use crate::realms::catalog::topics::Topic;
-use crate::realms::catalog::{State, uuid};
-use crate::wire::gzip::{Gzip, Press};
-use crate::wire::msgpack::{put_json, put_list, put_map, put_number, put_raw};
-use crate::wire::tar;
+use crate::Scene;
+use crate::host::{id_of, shown_address};
+use crate::queries::put_plain;
+use crate::records::{fields, put_check, put_node, put_service, put_session};
+use crate::reply::{Reply, Stopped};
+use crate::request::Asked;
+use crate::shapes::nanos;
 
 /// What a turn writes.
 const RECORDS: usize = 250;
@@ -131,7 +131,7 @@ impl Saving {
     /// The file in front, and the head of the one that holds the state.
     fn put_meta(&mut self, scene: &Scene<'_>, state: &State, out: &mut Vec<u8>) {
         let standing = scene.standing;
-        let server = |member: &crate::realms::Member| {
+        let server = |member: &quorate_realms::Member| {
             let id = id_of(standing.cluster, member.node);
             json!({"Suffrage": u8::from(!member.votes), "ID": id, "Address": shown_address(member)})
         };

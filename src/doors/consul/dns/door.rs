@@ -4,16 +4,17 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_base::ports::{Datagrams, Ends, Listener};
+use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
+use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls};
+use quorate_realms::catalog::{STATE, State};
+use quorate_state::RealmId;
+
 use super::answer::{alias, answer, by_tcp, followed, wants_addresses};
 use super::find::Finder;
 use super::rate::Rate;
 use super::recursors::{Recursors, To, Waiting};
 use super::{Asked, Config, Found, LISTENER, Question, Session, Unread, asked};
-use crate::base::{ConnId, Identity, Index, Nanos, Rng};
-use crate::doors::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls};
-use crate::ports::{Datagrams, Ends, Listener};
-use crate::realms::catalog::{STATE, State};
-use crate::state::RealmId;
 
 /// Datagrams that wait for the catalog. More are dropped: their senders ask again.
 const WAITING_MAX: usize = 4096;

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::{Nanos, Rng, span_or_none};
+use quorate_realms::catalog::records::{CRITICAL, Check, Node, Service};
+use quorate_realms::catalog::rules::{Access, On};
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{SERVERS, State};
 use serde_json::Value;
 
 use super::{Asked, Config, Found, Host, Instance};
-use crate::base::{Nanos, Rng, span_or_none};
-use crate::doors::consul::coordinates::Near;
-use crate::doors::consul::health::of_instance;
-use crate::doors::consul::queries::Prepared;
-use crate::doors::consul::records::fields;
-use crate::realms::catalog::records::{CRITICAL, Check, Node, Service};
-use crate::realms::catalog::rules::{Access, On};
-use crate::realms::catalog::topics::Topic;
-use crate::realms::catalog::{SERVERS, State};
+use crate::coordinates::Near;
+use crate::health::of_instance;
+use crate::queries::Prepared;
+use crate::records::fields;
 
 /// Names whose instances are kept ready.
 const NAMES_MAX: usize = 1000;

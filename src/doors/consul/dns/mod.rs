@@ -14,12 +14,12 @@
 //! | `rate` | how much is answered to one network |
 //! | `server` | its keys in the configuration |
 
-mod answer;
+pub mod answer;
 mod asked;
 mod door;
-mod find;
+pub mod find;
 mod message;
-mod question;
+pub mod question;
 mod rate;
 mod recursors;
 mod server;
@@ -28,17 +28,19 @@ mod session;
 use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::Rcode;
-
-use crate::doors::OneOf;
-use crate::ports::Listener;
-use crate::realms::catalog::rights::By;
-
 pub use door::Dns;
 pub use question::{Question, Unread};
+use quorate_base::ports::Listener;
+use quorate_door::Numbered;
+use quorate_realms::catalog::rights::By;
 pub use server::{Args, Server};
 pub use session::Session;
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
+
+impl Numbered for Session {
+    const DOOR: u32 = 4;
+}
 
 /// Which names are ours, and how it is told what they mean.
 #[derive(Clone, Debug)]
@@ -122,6 +124,3 @@ pub enum Found<'a> {
     Servers(Vec<&'a Host>),
     Nothing,
 }
-
-#[cfg(test)]
-pub mod tests;

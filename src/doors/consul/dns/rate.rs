@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::base::Nanos;
+use quorate_base::Nanos;
 
 /// Networks that are counted. Whoever sends from more of them hits none of them hard.
 const NETWORKS_MAX: usize = 65_536;

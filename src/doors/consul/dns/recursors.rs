@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
+use quorate_base::ports::{Ends, Listener};
+use quorate_base::{ConnId, Nanos, Rng};
+use quorate_door::{Cx, Numbered};
 
 use super::answer::Alias;
 use super::question::DATAGRAM_MAX;
 use super::{Question, Session};
-use crate::base::{ConnId, Nanos, Rng};
-use crate::doors::{Cx, OneOf};
-use crate::ports::{Ends, Listener};
 
 /// Under way at a time, over one lane.
 const WAITING_MAX: usize = 1024;

@@ -3,14 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use quorate_base::Origin;
+use quorate_base::keys;
+use quorate_base::keys::{BadConfig, Listen, bad};
+use quorate_door::{Host, NodeKeys, Places};
+use quorate_realms::catalog::rights::{ANONYMOUS, By};
+
 use super::{Config, Dns, LISTENER};
-use crate::base::Origin;
-use crate::base::keys::{BadConfig, Listen, bad};
-use crate::doors::consul::DATACENTER;
-use crate::doors::consul::rights::Guard;
-use crate::doors::{self, Host, NodeKeys, Places};
-use crate::keys;
-use crate::realms::catalog::rights::{ANONYMOUS, By};
+use crate::DATACENTER;
+use crate::rights::Guard;
 
 keys! {
     /// What an operator says to Consul's DNS.
@@ -43,7 +44,7 @@ pub struct Server {
     wall_ms: fn() -> u64,
 }
 
-impl doors::Server for Server {
+impl quorate_door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Dns;
@@ -75,7 +76,7 @@ impl doors::Server for Server {
             tells_truncation: args.consul_dns_truncate.unwrap_or(false),
             recursors: args.consul_dns_recursors.iter().flatten().map(recursor).collect::<Result<_, _>>()?,
             rate: args.consul_dns_rate.unwrap_or(0),
-            by: match node.doors.consul.consul_acl.unwrap_or_default() {
+            by: match node.args_of::<crate::Args>().consul_acl.unwrap_or_default() {
                 Guard::Off => None,
                 guard => Some(By { token: ANONYMOUS, is_open: guard == Guard::Allow }),
             },

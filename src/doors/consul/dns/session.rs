@@ -1,11 +1,12 @@
 //! One connection: messages with their lengths in front, answered one after the other.
 
+use quorate_base::Nanos;
+use quorate_door::{Answer, Cx, Level, Stop, Taken};
+use quorate_realms::catalog::STATE;
+use quorate_state::RealmId;
+
 use super::recursors::To;
 use super::{Dns, Question, Unread};
-use crate::base::Nanos;
-use crate::doors::{Answer, Cx, Level, Stop, Taken};
-use crate::realms::catalog::STATE;
-use crate::state::RealmId;
 
 /// So long a connection may say nothing, or nothing whole.
 const IDLE: Nanos = Nanos(10_000_000_000);

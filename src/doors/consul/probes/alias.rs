@@ -1,10 +1,10 @@
 //! Checks that are as another service is. The catalog says it; nobody is asked.
 
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use serde_json::Value;
 
-use crate::doors::consul::records::fields;
-use crate::realms::catalog::State;
-use crate::realms::catalog::records::{CRITICAL, PASSING};
+use crate::records::fields;
 
 /// The worst of what concerns that service, but for the alias itself.
 pub fn judge(state: &State, own: (&str, &str), node: &str, service: &str) -> (&'static str, String) {

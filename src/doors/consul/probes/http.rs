@@ -1,11 +1,11 @@
 //! HTTP checks: a request, and what its response means. Redirects are followed as Go's clients do.
 
 use httparse::{EMPTY_HEADER, Status};
+use quorate_door::probe::{Event, Place, Step, Talk};
+use quorate_realms::catalog::records::{CRITICAL, PASSING};
+use quorate_wire::chunks::{Chunk, take_chunk};
 
 use super::talks::{tail, tls};
-use crate::doors::probe::{Event, Place, Step, Talk};
-use crate::realms::catalog::records::{CRITICAL, PASSING};
-use crate::wire::chunks::{Chunk, take_chunk};
 
 /// More of a response nobody reads: its status is known.
 const RESPONSE_MAX: usize = 1 << 20;

@@ -13,8 +13,6 @@ mod alias;
 mod http;
 pub mod inbox;
 mod talks;
-#[cfg(test)]
-mod tests;
 mod watch;
 mod ways;
 
@@ -22,25 +20,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::agent::checks::OUTPUT_MAX;
-use super::ops::Ops;
-use super::{Config, FAREWELL, KEEPER, LEVEL, PROBED, REGISTRATION, Scene, Session, host, tokens, write};
-use crate::base::planted::{self, Bug};
-use crate::base::sum::hash128;
-use crate::base::{Nanos, NodeId};
-use crate::doors::probe::{Probe, Reach};
-use crate::doors::{Crowd, Cx, Level, Standing};
-use crate::realms::catalog::ops::{Op, WRITE};
-use crate::realms::catalog::owners::owners;
-use crate::realms::catalog::records::{Check, Id};
-use crate::realms::catalog::topics::Topic;
-use crate::realms::catalog::{STATE, State};
-use crate::state::RealmId;
 use inbox::Finding;
+use quorate_base::planted::{self, Bug};
+use quorate_base::sum::hash128;
+use quorate_base::{Nanos, NodeId};
+use quorate_door::probe::{Probe, Reach};
+use quorate_door::{Crowd, Cx, Level, Standing};
+use quorate_realms::catalog::ops::{Op, WRITE};
+use quorate_realms::catalog::owners::owners;
+use quorate_realms::catalog::records::{Check, Id};
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{STATE, State};
+use quorate_state::RealmId;
+pub use talks::ALIVE;
 use watch::Watch;
 use ways::Plan;
 
-pub use talks::ALIVE;
+use super::agent::checks::OUTPUT_MAX;
+use super::ops::Ops;
+use super::{Config, FAREWELL, KEEPER, LEVEL, PROBED, REGISTRATION, Scene, Session, host, tokens, write};
 
 /// Between two looks at the catalog. A server counts as dead after four without one.
 const LOOK: Nanos = Nanos(200_000_000);
@@ -244,9 +242,7 @@ impl Keeper {
         if let Some(watch) = self.watches.get_mut(key).filter(is_same) {
             // What it has told since may not be in there yet: a check stayed critical for a minute whose port was open again. Or
             // it is, and somebody has written over it: then nobody would look again for as long.
-            if watch.told <= by.behind {
-                watch.see(check);
-            } else if !watch.knows(check) {
+            if !watch.reconcile(check, by.behind) {
                 self.divided = (0, Nanos(0));
             }
             return;

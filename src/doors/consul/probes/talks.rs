@@ -1,11 +1,12 @@
 //! What is said to whom a check is about, and what the answers mean.
 
+use quorate_door::probe::{Event, Place, Step, Talk, Tls};
+use quorate_realms::catalog::records::{CRITICAL, PASSING};
+use quorate_wire::client::{Grpc, Heard};
+use quorate_wire::http2::{PREFACE, frame, put_head, put_settings, take_frame};
+use quorate_wire::protobuf::{number_in, put_bytes};
+
 use super::http::Http;
-use crate::doors::probe::{Event, Place, Step, Talk, Tls};
-use crate::realms::catalog::records::{CRITICAL, PASSING};
-use crate::wire::client::{Grpc, Heard};
-use crate::wire::http2::{PREFACE, frame, put_head, put_settings, take_frame};
-use crate::wire::protobuf::{number_in, put_bytes};
 
 const WARNING: &str = "warning";
 

@@ -1,8 +1,9 @@
 //! One check that this server looks after: what its findings come to.
 
+use quorate_base::Nanos;
+use quorate_realms::catalog::records::{CRITICAL, Check};
+
 use super::ways::Plan;
-use crate::base::Nanos;
-use crate::realms::catalog::records::{CRITICAL, Check};
 
 /// So long an output that alone has changed waits: every one of them would be a write.
 const OUTPUT_PAUSE: Nanos = Nanos(300_000_000_000);
@@ -55,6 +56,15 @@ impl Watch {
         if !self.knows(check) {
             (self.status, self.output) = (check.status.into(), check.output.into());
         }
+    }
+
+    /// Compares with a catalog that contains this server's writes up to `applied`. Returns false if the catalog differs while a
+    /// result is still in flight, so that it must be read again.
+    pub fn reconcile(&mut self, check: &Check<'_>, applied: u64) -> bool {
+        if self.told <= applied {
+            self.see(check);
+        }
+        self.knows(check)
     }
 
     pub fn knows(&self, check: &Check<'_>) -> bool {
@@ -135,5 +145,16 @@ mod tests {
         assert_eq!(never.find(second(66), "critical", SILENT), None);
         assert!(never.find(second(71), "critical", SILENT).is_some());
         assert!(never.find(second(76), "passing", ALIVE).is_some());
+    }
+
+    #[test]
+    fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
+        let check = Check { status: "passing", ..Check::default() };
+        let mut watch = Watch::new(&check, "", Plan::read("{}", "", "", false), Nanos(0), Nanos(0));
+        watch.told = 1;
+        assert!(watch.reconcile(&check, 0));
+        let overwritten = Check { status: "warning", ..check };
+        assert!(!watch.reconcile(&overwritten, 0));
+        assert!(watch.reconcile(&overwritten, 1));
     }
 }

@@ -1,13 +1,13 @@
 //! How a check is probed, read from its record.
 
+use quorate_base::Nanos;
+use quorate_door::probe::Place;
 use serde_json::{Map, Value};
 
 use super::http::{Http, Url, split};
 use super::talks::{Way, tls};
-use crate::base::Nanos;
-use crate::doors::consul::records::fields;
-use crate::doors::consul::shapes::{nanos, text, texts};
-use crate::doors::probe::Place;
+use crate::records::fields;
+use crate::shapes::{nanos, text, texts};
 
 /// What is not said of a check.
 const TIMEOUT: Nanos = Nanos(10_000_000_000);

@@ -1,7 +1,8 @@
 //! Requests for keys taken apart: a path, and parameters in the URL and in the body.
 
+use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, Which, flag};
+
 use super::text::Fault;
-use crate::realms::v2::ops::{Action, Change, PATH_MAX, Query, Which, flag};
 
 /// What a request for keys comes to.
 pub enum Asked {

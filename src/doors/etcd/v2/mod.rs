@@ -6,24 +6,24 @@ mod form;
 mod text;
 mod waits;
 
+use form::Asked;
+use quorate_base::{ConnId, NodeId};
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Cx, Level, Standing, Write};
+use quorate_realms::core;
+use quorate_realms::reply::{Reply, Status};
+use quorate_realms::v2::Counts;
+use quorate_realms::v2::ops::{Event, Query, Which, flag, kind, reply_flag};
+use quorate_state::RealmId;
 use serde_json::{Value, json};
+use text::Fault;
+use waits::Waiter;
+pub use waits::Waits;
 
 use super::ask::{UNHEARD, sound_reply};
 use super::records::{Header, member_id};
 use super::session::Session;
 use super::{Etcd, LEVEL};
-use crate::base::{ConnId, NodeId};
-use crate::doors::watch::UNREAD_MAX;
-use crate::doors::{Cx, Level, Standing, Write};
-use crate::realms::core;
-use crate::realms::reply::{Reply, Status};
-use crate::realms::v2::Counts;
-use crate::realms::v2::ops::{Event, Query, Which, flag, kind, reply_flag};
-use crate::state::RealmId;
-use form::Asked;
-use text::Fault;
-use waits::Waiter;
-pub use waits::Waits;
 
 /// Writes and reads with this bit in their tokens are of this API.
 pub(super) const OURS: u64 = 1 << 36;
@@ -294,6 +294,3 @@ fn marks(cx: &Cx<'_>, index: u64) -> Vec<Mark> {
     let numbers = [("X-Etcd-Index", index), ("X-Raft-Index", applied), ("X-Raft-Term", term)];
     numbers.into_iter().map(|(name, number)| (name, number.to_string())).chain([cluster(cx)]).collect()
 }
-
-#[cfg(test)]
-mod tests;

@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 
+use quorate_base::date;
+use quorate_door::Standing;
+use quorate_realms::Member;
+use quorate_realms::core::Announced;
+use quorate_realms::v2::Counts;
+use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, Shape, below};
 use serde_json::{Value, json};
 
-use crate::base::date;
-use crate::doors::Standing;
-use crate::doors::etcd::records::{Header, member_id};
-use crate::realms::Member;
-use crate::realms::core::Announced;
-use crate::realms::v2::Counts;
-use crate::realms::v2::ops::{ACTIONS, Action, Event, Node, Shape, below};
+use crate::records::{Header, member_id};
 
 /// Why a request has not succeeded.
 #[derive(Debug, PartialEq, Eq)]

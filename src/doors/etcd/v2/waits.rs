@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 
-use crate::base::ConnId;
-use crate::realms::v2::ops::{below, is_hidden};
+use quorate_base::ConnId;
+use quorate_realms::v2::ops::{below, is_hidden};
 
 /// A path, whether it stands for all below it, and the stream that waits.
 pub type Waiter = (Vec<u8>, bool, ConnId, u32);

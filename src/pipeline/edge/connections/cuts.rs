@@ -1,9 +1,10 @@
 //! Decides which connections are cut, and logs cut connections and late answers.
 
+use quorate_base::ports::Net;
+use quorate_base::{ConnId, Nanos};
+use quorate_doors::Doors;
+
 use super::{Connections, find};
-use crate::base::{ConnId, Nanos};
-use crate::doors::Doors;
-use crate::ports::Net;
 
 /// A client of whose output nothing goes out for so long does not read; one that sends nothing for so long does not finish its
 /// request.
@@ -14,7 +15,7 @@ const CUTS: usize = 8;
 
 impl Connections {
     /// Describes the client for which this round has done most.
-    pub(in crate::pipeline::edge) fn doing(&self) -> String {
+    pub(in crate::edge) fn doing(&self) -> String {
         let (_, bytes, conn) = self.longest;
         let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
         let whom = connection.filter(|connection| connection.generation == conn.generation);
@@ -79,7 +80,7 @@ impl Connections {
     }
 
     /// Logs that a request was not answered in time.
-    pub(in crate::pipeline::edge) fn tell_late(&mut self, conn: ConnId, why: &'static str) {
+    pub(in crate::edge) fn tell_late(&mut self, conn: ConnId, why: &'static str) {
         let Some(from) = find(&mut self.slots, conn).map(|connection| connection.from) else { return };
         self.counters.timed_out.add(1);
         let text = || format!("a request of the client at {from} has timed out: {why}");

@@ -1,12 +1,13 @@
 //! Input of clients: it is offered to the session frame by frame, and kept when the session does not want more.
 
+use quorate_base::ConnId;
+use quorate_base::ports::Net;
+use quorate_doors::{Doors, PendingRequests, Stop, Taken};
+
 use super::{Connections, Held, find};
-use crate::base::ConnId;
-use crate::doors::{Doors, PendingRequests, Stop, Taken};
-use crate::ports::Net;
 
 impl Connections {
-    pub(in crate::pipeline::edge) fn on_bytes(
+    pub(in crate::edge) fn on_bytes(
         &mut self,
         doors: &mut Doors,
         conn: ConnId,
@@ -124,7 +125,7 @@ impl Connections {
     }
 
     /// Offers kept input again, if the reason for keeping it is gone.
-    pub(in crate::pipeline::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) {
+    pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) {
         let mut retry = std::mem::take(&mut self.retry);
         for conn in retry.drain(..) {
             let Some(connection) = find(&mut self.slots, conn) else { continue };

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::{ConnId, Nanos};
+use quorate_doors::{Doors, NAMES, Top};
+
 use super::{Connections, WALK};
-use crate::base::{ConnId, Nanos};
-use crate::doors::{Doors, NAMES, Top};
-use crate::pipeline::edge::roster::{Cost, Errand, Listed, Row};
+use crate::edge::roster::{Cost, Errand, Listed, Row};
 
 /// A list in progress.
 #[derive(Default)]
@@ -22,7 +23,7 @@ pub(super) struct Listing {
 
 impl Connections {
     /// Executes requests of operators. Returns true if a list is not complete yet.
-    pub(in crate::pipeline::edge) fn serve_operators(&mut self, doors: &Doors) -> bool {
+    pub(in crate::edge) fn serve_operators(&mut self, doors: &Doors) -> bool {
         for errand in self.roster.errands() {
             match errand {
                 Errand::HangUp(conn) => self.pending.evicted.push((conn, "an operator has ended it")),

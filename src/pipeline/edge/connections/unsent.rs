@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::ConnId;
+use quorate_base::ConnId;
 
 /// How many connections are checked to find one that does not read.
 const CANDIDATES: usize = 256;

@@ -1,12 +1,13 @@
 //! Tests the stage with lanes whose far ends the test holds.
 
+use quorate_base::{ClusterId, Incarnation, Membership};
+use quorate_journal::parcel::Marks;
+use quorate_journal::{Builder, SlotState};
+use quorate_replica::{Found, Options, Replica, Timing};
+
 use super::*;
-use crate::base::{ClusterId, Incarnation, Membership};
-use crate::journal::parcel::Marks;
-use crate::journal::{Builder, SlotState};
-use crate::pipeline::lane::{Rx, lane};
-use crate::pipeline::order::{OrderLanes, OrderLimits};
-use crate::replica::{Found, Options, Replica, Timing};
+use crate::lane::{Rx, lane};
+use crate::order::{OrderLanes, OrderLimits};
 
 /// The order stage of one of three nodes with a decided log, and the far ends of its lanes to apply and to the store.
 fn order_over(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {

@@ -65,10 +65,10 @@ fn write_beside_a_snapshot(before: usize) {
             rig.append(1, 100);
         }
         if round < CHUNKS {
-            let (offset, block) = (round * CHUNK as u64, crate::base::Block::copy_of(&[1; CHUNK]));
+            let (offset, block) = (round * CHUNK as u64, quorate_base::Block::copy_of(&[1; CHUNK]));
             rig.to.send(StoreIn::SnapshotChunk { index, offset, block, whole: LENGTH });
         } else if round == CHUNKS {
-            let seal = crate::base::Block::copy_of(b"seal");
+            let seal = quorate_base::Block::copy_of(b"seal");
             rig.to.send(StoreIn::SnapshotSeal { index, length: LENGTH, seal });
         }
         if let Some(last) = batches.last().filter(|_| round == 2) {

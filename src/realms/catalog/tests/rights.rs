@@ -1,9 +1,9 @@
 //! Who may do what, and where that comes from.
 
 use super::*;
-use crate::realms::catalog::grants::Kind;
-use crate::realms::catalog::records::Grant;
-use crate::realms::catalog::rules::{On, Rule, Word};
+use crate::catalog::grants::Kind;
+use crate::catalog::records::Grant;
+use crate::catalog::rules::{On, Rule, Word};
 
 /// A policy, and a token that has it.
 fn grant(world: &mut World, id: u8, rules: &[Rule<'_>]) -> Option<By> {

@@ -1,7 +1,8 @@
 //! Operations drawn at random: few keys, so that they meet, and numbers that are now and then right.
 
-use crate::base::Rng;
-use crate::realms::kv::ops::*;
+use quorate_base::Rng;
+
+use crate::kv::ops::*;
 
 /// What is drawn from.
 pub struct Draw<'a> {

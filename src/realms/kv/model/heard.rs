@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use super::{Out, Rec};
-use crate::realms::kv::ops::*;
-use crate::realms::reply::{Reply, Status};
+use crate::kv::ops::*;
+use crate::reply::{Reply, Status};
 
 pub type Heard<T> = Result<T, String>;
 

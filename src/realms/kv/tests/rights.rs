@@ -1,7 +1,7 @@
 //! A user may change a lease only with write access to all its keys. What the check costs.
 
 use super::*;
-use crate::realms::kv::rights::Leases;
+use crate::kv::rights::Leases;
 
 const USER: u32 = 2;
 const LEASE: u64 = 7;

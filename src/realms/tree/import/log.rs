@@ -7,8 +7,8 @@
 //! ```
 
 use super::{Damaged, adler32, list_of};
-use crate::realms::tree::jute::{self, Malformed, Reader, strings};
-use crate::realms::tree::ops::op;
+use crate::tree::jute::{self, Malformed, Reader, strings};
+use crate::tree::ops::op;
 
 const MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");
 const VERSION: i32 = 2;

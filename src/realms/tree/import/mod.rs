@@ -9,11 +9,12 @@ pub mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use log::{Entry, Txn};
+use quorate_base::Nanos;
+
 use super::jute::Malformed;
 use super::node::{Head, Kind};
 use super::{Tree, acl, paths, store::PATH_MAX};
-use crate::base::Nanos;
-use log::{Entry, Txn};
 
 /// Bytes that are not what a server of the reference writes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::{Damaged, Node, State, adler32, list_of};
-use crate::realms::tree::jute::Reader;
+use crate::tree::jute::Reader;
 
 pub const MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 pub const VERSION: i32 = 2;

@@ -1,15 +1,16 @@
 //! Any commands in any order: replicas stay alike, and the tree stays a tree.
 
+use quorate_base::Rng;
+use quorate_state::Table;
+use quorate_state::table::Builder;
+
 use super::super::Tree;
 use super::super::acl;
 use super::super::jute::{Stat, Write};
 use super::super::ops::op;
 use super::super::store::table;
 use super::world::*;
-use crate::base::Rng;
-use crate::realms::{Realm, Resume};
-use crate::state::Table;
-use crate::state::table::Builder;
+use crate::{Realm, Resume};
 
 fn copy(table: &Table) -> Table {
     let mut builder = Builder::new();

@@ -1,14 +1,15 @@
 //! A tree, a client of it, and what both say.
 
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
+use quorate_state::{Command, Envelope, Table};
+
 use super::super::Tree;
 use super::super::acl::{self, OwnIds, Scheme};
 use super::super::changes::{self, Change as Event};
 use super::super::jute::{Reader, Stat, Write, strings};
 use super::super::ops::{code, kind, op};
 use super::super::read::Query;
-use crate::base::{BootCount, Index, Nanos, NodeId, Origin};
-use crate::realms::{Effects, Flow, Realm, Stamp};
-use crate::state::{Command, Envelope, Table};
+use crate::{Effects, Flow, Realm, Stamp};
 
 pub struct World {
     pub tree: Tree,
@@ -135,10 +136,10 @@ impl World {
     pub fn multi(&mut self, parts: &[(i32, Vec<u8>)]) -> Reply {
         let mut record = Vec::new();
         for (code, part) in parts {
-            crate::realms::tree::multi::header(*code, -1, &mut record);
+            crate::tree::multi::header(*code, -1, &mut record);
             record.extend_from_slice(part);
         }
-        crate::realms::tree::multi::end(&mut record);
+        crate::tree::multi::end(&mut record);
         self.client(op::MULTI, &record)
     }
 }

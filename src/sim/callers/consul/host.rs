@@ -1,6 +1,7 @@
 //! A host with services. It registers them, at the agent or in the catalog, says in time that they live or forgets to, and takes
 //! them out again. Their ports open and shut, and servers see that for themselves.
 
+use quorate_base::{Nanos, Rng};
 use serde_json::json;
 
 use super::super::caller::Common;
@@ -8,8 +9,7 @@ use super::super::judge::Verdict;
 use super::super::{Line, Talks};
 use super::roll::{Life, probed_id};
 use super::wire::{request, take};
-use crate::base::{Nanos, Rng};
-use crate::sim::net::{address, caller};
+use crate::net::{address, caller};
 
 const SERVICES: usize = 3;
 

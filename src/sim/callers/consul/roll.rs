@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_base::{Epoch, Nanos, NodeId};
+use quorate_doors::probe::Place;
+use quorate_realms::catalog::records::{CRITICAL, Check};
+use quorate_realms::catalog::{State, uuid};
+
 use super::super::judge::Verdict;
 use super::watcher::QUESTIONS;
-use crate::base::{Epoch, Nanos, NodeId};
-use crate::doors::probe::Place;
-use crate::realms::catalog::records::{CRITICAL, Check};
-use crate::realms::catalog::{State, uuid};
 
 /// How late anything may be in peace: a round of touches, the leader's turn, the log, the way to a client.
 const LATE: Nanos = Nanos(1_000_000_000);

@@ -1,14 +1,15 @@
 //! A client that waits for news, as `consul watch` and Prometheus do: one blocking query after the other, each from the index
 //! that the last one has shown.
 
+use quorate_base::sum::hash128;
+use quorate_base::{Nanos, Rng};
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::topics::Topic;
+
 use super::super::caller::Common;
 use super::super::judge::Verdict;
 use super::super::{Line, Talks};
 use super::wire::{request, take};
-use crate::base::sum::hash128;
-use crate::base::{Nanos, Rng};
-use crate::realms::catalog::State;
-use crate::realms::catalog::topics::Topic;
 
 /// When that was changed last. `None`: there is no such service.
 type Changed = fn(&State) -> Option<u64>;

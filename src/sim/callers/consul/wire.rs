@@ -1,8 +1,7 @@
 //! HTTP/1.1 as these clients speak it: one request after the other.
 
 use httparse::Status;
-
-use crate::wire::chunks::{Chunk, take_chunk};
+use quorate_wire::chunks::{Chunk, take_chunk};
 
 pub struct Response {
     pub status: u16,

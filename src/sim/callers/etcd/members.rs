@@ -1,10 +1,11 @@
 //! Calls about the members that leave them as they are, but for who leads: each goes to the leader and through the log.
 
-use crate::base::{NodeId, Rng};
-use crate::doors::etcd::member_id;
-use crate::sim::machine::CLUSTER;
-use crate::sim::net::address;
-use crate::wire::protobuf::{put_bytes, put_number};
+use quorate_base::{NodeId, Rng};
+use quorate_doors::etcd::member_id;
+use quorate_wire::protobuf::{put_bytes, put_number};
+
+use crate::machine::CLUSTER;
+use crate::net::address;
 
 /// A path and a request. Some of the members that it names are none.
 pub fn draw(rng: &mut Rng) -> (&'static str, Vec<u8>) {

@@ -1,10 +1,11 @@
 //! A watch as etcd's own client keeps it: told in order, and begun anew behind the last revision that it knows to be whole.
 
+use quorate_realms::kv::model::{Model, Rec};
+use quorate_realms::kv::ops;
+use quorate_wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
+
 use super::words::{rec, revision};
-use crate::realms::kv::model::{Model, Rec};
-use crate::realms::kv::ops;
-use crate::sim::callers::judge::{Judge, Verdict, short};
-use crate::wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
+use crate::callers::judge::{Judge, Verdict, short};
 
 #[derive(Clone, Debug)]
 pub struct Watch {

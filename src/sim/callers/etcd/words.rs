@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use crate::realms::kv::model::{Out, Rec};
-use crate::realms::kv::ops::{Compare, Delete, Must, Put, Range, Step, Target, Txn, flag};
-use crate::wire::protobuf::{
+use quorate_realms::kv::model::{Out, Rec};
+use quorate_realms::kv::ops::{Compare, Delete, Must, Put, Range, Step, Target, Txn, flag};
+use quorate_wire::protobuf::{
     Value, fields, number_in, put_bytes, put_field, put_message, put_number, within,
 };
 

@@ -3,13 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_realms::Realm;
+use quorate_realms::tree::Tree;
+use quorate_realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
+use quorate_realms::tree::ops::op;
+use quorate_realms::tree::read::Query;
+
 use super::*;
-use crate::realms::Realm;
-use crate::realms::tree::Tree;
-use crate::realms::tree::acl::{OwnIds, Scheme};
-use crate::realms::tree::jute::{Reader, Stat, Write, strings};
-use crate::realms::tree::ops::op;
-use crate::realms::tree::read::Query;
 
 fn captured() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tools/import/zookeeper/captured")
@@ -192,7 +193,7 @@ fn what_is_damaged_is_refused_by_file_and_offset() {
 
 #[test]
 fn no_bytes_make_the_decoders_panic() {
-    let mut rng = crate::base::Rng::new(7);
+    let mut rng = quorate_base::Rng::new(7);
     for file in ["snapshot.f", "log.11", "log.1"] {
         let whole = std::fs::read(captured().join("version-2").join(file)).unwrap();
         for _ in 0..2000 {

@@ -1,0 +1,57 @@
+//! The native client: blocking and pipelined, on plain sockets, without a runtime.
+//!
+//! [`Client`] offers one call per operation. It is built on [`Pipe`], which allows any number of concurrent requests: `start_*`
+//! sends, `finish` waits. Both reconnect by themselves, to the next server of the list. They repeat unanswered requests where
+//! that is safe: reads always, writes within an exactly-once session. A write outside a session whose connection broke ends in
+//! [`Error::Unknown`]: it may have been carried out.
+//!
+//! ```no_run
+//! use quorate_client::{Client, Config};
+//!
+//! let mut client = Client::connect(Config::new(["127.0.0.1:7411"]))?;
+//! client.put(b"greeting", b"hello")?;
+//! let found = client.get(b"greeting")?.expect("it was just written");
+//! assert_eq!(found.value, b"hello");
+//! # Ok::<(), quorate_client::Error>(())
+//! ```
+//!
+//! Many requests at once:
+//!
+//! ```no_run
+//! use quorate_client::{Config, Op, Pipe, Put, Session};
+//!
+//! let mut pipe = Pipe::connect(Config::new(["127.0.0.1:7411"]).exactly_once(Session::default()))?;
+//! let mut tickets = Vec::new();
+//! for n in 0..1000 {
+//!     let put = Put { key: format!("key-{n}").into_bytes(), value: b"value".to_vec(), ..Put::default() };
+//!     tickets.push(pipe.start_write(&[Op::Put(put)])?);
+//! }
+//! for ticket in tickets {
+//!     pipe.finish(ticket)?;
+//! }
+//! # Ok::<(), quorate_client::Error>(())
+//! ```
+//!
+//! The operations are those of [`quorate_protocol::ops`]. Revisions, ranges, transactions, leases and watches have the same
+//! meaning as in etcd.
+
+mod blocking;
+mod config;
+mod error;
+mod link;
+mod pipe;
+#[doc(hidden)]
+pub mod responses;
+mod watch;
+
+pub use blocking::Client;
+pub use config::{Config, Session, Tls};
+pub use error::Error;
+pub use pipe::{Finished, Pipe, Ticket};
+pub use quorate_protocol::ops::{
+    Compare, Delete, Grant, History, Must, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, flag,
+};
+pub use quorate_protocol::reply::Status;
+pub use quorate_tls::BadTls;
+pub use responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
+pub use watch::{Change, Changes, WatchId};

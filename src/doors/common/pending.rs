@@ -1,0 +1,535 @@
+//! What an edge lane gathers from its sessions in one turn, and who waits for what.
+//!
+//! Writes gather in the very bytes that go to the order stage; nothing is allocated per operation. A write is
+//! known by its sequence, which is gapless, so the waiting ones are a queue; reads come back in any order, so
+//! they lie in a slab. Both are bounded by permits.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use quorate_base::ports::{Datagrams, Ends, Listener};
+use quorate_base::{ConnId, Index, MemberChange, Nanos, Origin};
+use quorate_state::{Envelope, RealmId};
+
+use crate::link::PIECE;
+use crate::{Level, Link, Numbered, Standing, Stop};
+
+/// How much one edge lane lets in.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    /// Writes without an outcome.
+    pub writes: usize,
+    /// Bytes of those writes, envelopes included.
+    pub write_bytes: usize,
+    /// Reads without an answer.
+    pub reads: usize,
+    /// Bytes of queries gathered in one turn.
+    pub query_bytes: usize,
+    /// Touches gathered in one turn; more are dropped and counted (a touch is soft: the next will do).
+    pub touches: usize,
+}
+
+impl Default for Bounds {
+    fn default() -> Bounds {
+        Bounds {
+            writes: 64 << 10,
+            write_bytes: 16 << 20,
+            reads: 64 << 10,
+            query_bytes: 4 << 20,
+            touches: 64 << 10,
+        }
+    }
+}
+
+/// What a door says of a write; the edge adds origin and sequence.
+#[derive(Clone, Copy, Debug)]
+pub struct Write {
+    pub realm: RealmId,
+    pub kind: u8,
+    /// The feature level that the command needs.
+    pub feature: u16,
+    pub principal: u32,
+    /// 0 where the door has none.
+    pub session: u64,
+    /// The client's number within its session; 0 for none.
+    pub request: u64,
+}
+
+/// A query under way: the edge knows by its tag who asked.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadItem {
+    /// Returned with the answer.
+    pub tag: u64,
+    pub realm: u8,
+    /// Where its query ends; it begins where the one before it ends.
+    pub end: u32,
+    /// The write of this lane that the state must have; 0: none.
+    pub after: u64,
+    /// On whose behalf it is asked; 0: nobody's.
+    pub user: u32,
+}
+
+/// How much `Door::on_bytes` has taken, and why it stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Taken {
+    pub bytes: usize,
+    pub stop: Stop,
+}
+
+/// What a session can ask for during a call.
+pub struct Cx<'a> {
+    pub now: Nanos,
+    pub conn: ConnId,
+    /// Whether this node hears from a leader that a quorum follows.
+    pub serving: bool,
+    /// On whose behalf this call reads; 0: nobody's.
+    pub user: u32,
+    link: &'a mut Link,
+    pending: &'a mut PendingRequests,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    conn: ConnId,
+    token: u64,
+    since: Nanos,
+    bytes: u32,
+}
+
+#[derive(Debug)]
+struct Asked {
+    generation: u32,
+    /// The next free entry, where this one is free.
+    next_free: u32,
+    waiting: Option<Who>,
+}
+
+/// Who waits, for what and since when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Who {
+    pub conn: ConnId,
+    pub token: u64,
+    pub since: Nanos,
+    /// Of a read.
+    pub level: Level,
+}
+
+/// Queries gathered for one level.
+#[derive(Debug, Default)]
+pub struct Queries {
+    pub items: Vec<ReadItem>,
+    pub bytes: Vec<u8>,
+}
+
+const NONE: u32 = u32::MAX;
+
+/// The slot of writes and reads that belong to a door and not to a connection. The generation is the door's number.
+pub const NOBODY: u32 = u32::MAX;
+
+/// Buffers kept for reuse, and the largest worth keeping: a turn's replies to a busy connection fit.
+const POOL: usize = 256;
+/// So many are kept if they are small: an event for thousands of watchers needs one each.
+const POOL_SMALL: usize = 4096;
+const SMALL: usize = 1 << 10;
+const POOLED_BYTES_MAX: usize = 2 * PIECE;
+
+/// One lane's gathering place.
+#[derive(Debug)]
+pub struct PendingRequests {
+    origin: Origin,
+    pub standing: Arc<Standing>,
+    /// The newest place of the log that this lane has heard of as applied.
+    pub applied: Index,
+    /// The next write's sequence.
+    next: u64,
+    bounds: Bounds,
+    pub commands: Vec<u8>,
+    pub count: u32,
+    waiting: VecDeque<Waiting>,
+    waiting_bytes: usize,
+    pub local: Queries,
+    pub linear: Queries,
+    asked: Vec<Asked>,
+    free: u32,
+    reading: usize,
+    pub touches: Vec<(u8, u64)>,
+    pub touches_dropped: u64,
+    /// Commands and queries so far.
+    pub issued: u64,
+    pub evicted: Vec<(ConnId, &'static str)>,
+    /// Whose requests have timed out, and what they waited for.
+    pub late: Vec<(ConnId, &'static str)>,
+    pub changes: Vec<(u64, MemberChange)>,
+    pub spent: usize,
+    /// By the listeners that they leave by.
+    pub datagrams: Vec<(Listener, Datagrams)>,
+    pool: Vec<Vec<u8>>,
+}
+
+impl<'a> Cx<'a> {
+    pub fn new(
+        now: Nanos,
+        conn: ConnId,
+        serving: bool,
+        link: &'a mut Link,
+        pending: &'a mut PendingRequests,
+    ) -> Cx<'a> {
+        Cx { now, conn, serving, user: 0, link, pending }
+    }
+
+    /// Whether another request may enter: a write or a read. Ask before each frame that makes one.
+    pub fn admits(&self) -> bool {
+        self.pending.admits()
+    }
+
+    /// `Door::on_alarm` is called once another request may enter, if that comes before the alarm.
+    pub fn alarm_when_admitted(&mut self) {
+        self.link.awaits_permit = true;
+    }
+
+    pub fn standing(&self) -> &Standing {
+        &self.pending.standing
+    }
+
+    /// What this node has applied, as far as this lane has heard.
+    pub fn applied(&self) -> Index {
+        self.pending.applied
+    }
+
+    /// Puts a command into the log. `payload` appends its bytes behind the envelope; nothing else may be done
+    /// to the vector. Returns the sequence; `token` comes back with the outcome.
+    pub fn write(&mut self, write: &Write, token: u64, payload: impl FnOnce(&mut Vec<u8>)) -> u64 {
+        self.pending.write(self.now, write, self.conn, token, payload)
+    }
+
+    /// Like `write`, but the outcome goes to the door of this session, through `Door::on_own_outcome`: the door hears
+    /// it even if the connection has ended by then.
+    pub fn write_for_door<S: Numbered>(
+        &mut self,
+        write: &Write,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let door = ConnId { slot: NOBODY, generation: S::DOOR };
+        self.pending.write(self.now, write, door, token, payload)
+    }
+
+    /// Asks the state. `query` appends the realm's form of the question; `token` comes back with the answer.
+    pub fn read(&mut self, realm: RealmId, level: Level, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+        let who = Who { conn: self.conn, token, since: self.now, level };
+        self.pending.read(realm, who, self.user, 0, query);
+    }
+
+    /// Asks the state of this node as it is between this write and the lane's next one; 0: as it is now. Either way
+    /// the answer shows no write of this lane that is issued later.
+    pub fn read_after(&mut self, realm: RealmId, write: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+        let who = Who { conn: self.conn, token, since: self.now, level: Level::Local };
+        self.pending.read(realm, who, self.user, write, query);
+    }
+
+    /// Has the leader change the members, or make way; the answer is `Answer::Changed`.
+    pub fn change_members(&mut self, change: MemberChange, token: u64) {
+        let who = Who { conn: self.conn, token, since: self.now, level: Level::Linearizable };
+        let tag = self.pending.ask(who);
+        self.pending.changes.push((tag, change));
+    }
+
+    /// Says that the client behind this session or lease was heard from. Softly: it reaches the leader a moment
+    /// later or is lost, and only a refusal is answered (`Door::on_gone`).
+    pub fn touch(&mut self, realm: RealmId, id: u64) {
+        self.pending.touch(realm, id);
+    }
+
+    /// Where replies are appended.
+    pub fn out(&mut self) -> &mut Vec<u8> {
+        self.link.out(|| self.pending.pooled())
+    }
+
+    /// The same, and how this node stands meanwhile.
+    pub fn out_and_standing(&mut self) -> (&mut Vec<u8>, &Standing) {
+        let PendingRequests { pool, standing, .. } = &mut *self.pending;
+        (self.link.out(|| pool.pop().unwrap_or_default()), standing)
+    }
+
+    /// Bytes that wait to be sent, besides those the network has already.
+    pub fn out_len(&self) -> usize {
+        self.link.unsent()
+    }
+
+    /// So many bytes wait in the session itself, and count as output that the client leaves unread.
+    pub fn keeps_back(&mut self, bytes: usize) {
+        self.link.kept_back = bytes;
+    }
+
+    /// Sends a datagram at the end of the turn. `write` appends its bytes, and touches none that are there.
+    pub fn send_datagram(&mut self, by: Listener, to: impl Into<Ends>, write: impl FnOnce(&mut Vec<u8>)) {
+        let all = &mut self.pending.datagrams;
+        let known = all.iter().position(|(name, _)| *name == by);
+        let at = known.unwrap_or_else(|| {
+            all.push((by, Datagrams::default()));
+            all.len() - 1
+        });
+        all[at].1.push(to, write);
+    }
+
+    /// Closes this connection once what is in `out` has gone. No further byte is taken from it.
+    pub fn hang_up(&mut self, why: &'static str) {
+        self.link.closing.get_or_insert(why);
+    }
+
+    pub fn is_hanging_up(&self) -> bool {
+        self.link.closing.is_some()
+    }
+
+    /// What this call does takes as long as writing so many bytes: the lane's turn ends the sooner.
+    pub fn spend(&mut self, bytes: usize) {
+        self.pending.spent += bytes;
+    }
+
+    /// Closes another connection of this lane, at the end of the turn.
+    pub fn evict(&mut self, conn: ConnId, why: &'static str) {
+        self.pending.evicted.push((conn, why));
+    }
+
+    /// A request of this client has had no answer in time. `why`: what it has waited for, in words for the log.
+    pub fn timed_out(&mut self, why: &'static str) {
+        self.pending.late.push((self.conn, why));
+    }
+
+    /// Sets when `Door::on_alarm` is called; it replaces what was set before. `Nanos::MAX`: never. A time that
+    /// is not ahead means soon, not at once: a session must not keep its lane in a circle.
+    pub fn alarm(&mut self, at: Nanos) {
+        self.link.alarm = at.max(Nanos(self.now.0 + 1));
+    }
+
+    /// `Door::on_alarm` is called once some of what waits has gone out, if that comes before the alarm.
+    pub fn alarm_when_read(&mut self) {
+        self.link.awaits_reader = true;
+    }
+}
+
+impl PendingRequests {
+    pub fn new(origin: Origin, bounds: Bounds) -> PendingRequests {
+        PendingRequests {
+            origin,
+            standing: Arc::default(),
+            applied: Index(0),
+            next: 1,
+            bounds,
+            commands: Vec::new(),
+            count: 0,
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            local: Queries::default(),
+            linear: Queries::default(),
+            asked: Vec::new(),
+            free: NONE,
+            reading: 0,
+            touches: Vec::new(),
+            touches_dropped: 0,
+            issued: 0,
+            evicted: Vec::new(),
+            late: Vec::new(),
+            changes: Vec::new(),
+            spent: 0,
+            datagrams: Vec::new(),
+            pool: Vec::new(),
+        }
+    }
+
+    pub fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// Writes that wait for their outcome, and their bytes.
+    pub fn writing(&self) -> (usize, usize) {
+        (self.waiting.len(), self.waiting_bytes)
+    }
+
+    /// Reads that wait for their answer.
+    pub fn reading(&self) -> usize {
+        self.reading
+    }
+
+    /// Sequence of the oldest write without an outcome; the next one's if there is none.
+    pub fn oldest(&self) -> u64 {
+        self.next - self.waiting.len() as u64
+    }
+
+    /// The turn's commands: (sequence of the first, how many, their bytes). `spare` takes their place.
+    pub fn take_commands(&mut self, spare: Vec<u8>) -> (u64, u32, Vec<u8>) {
+        let count = std::mem::take(&mut self.count);
+        (self.next - u64::from(count), count, std::mem::replace(&mut self.commands, spare))
+    }
+
+    /// Who waits for `sequence`, which must be the oldest.
+    pub fn settle(&mut self, sequence: u64) -> (ConnId, u64, Nanos) {
+        assert_eq!(sequence, self.oldest(), "outcomes come in the order of the writes");
+        let waiting = self.waiting.pop_front().expect("an outcome for a write that was never issued");
+        self.waiting_bytes -= waiting.bytes as usize;
+        (waiting.conn, waiting.token, waiting.since)
+    }
+
+    /// Who asked under `tag`; `None` if that is answered already.
+    pub fn answered(&mut self, tag: u64) -> Option<Who> {
+        let (at, generation) = (tag as u32, (tag >> 32) as u32);
+        let asked = self.asked.get_mut(at as usize).filter(|a| a.generation == generation)?;
+        let who = asked.waiting.take()?;
+        asked.generation = asked.generation.wrapping_add(1);
+        asked.next_free = std::mem::replace(&mut self.free, at);
+        self.reading -= 1;
+        Some(who)
+    }
+
+    pub fn admits(&self) -> bool {
+        self.waiting.len() < self.bounds.writes
+            && self.waiting_bytes < self.bounds.write_bytes
+            && self.reading < self.bounds.reads
+            && self.local.bytes.len() + self.linear.bytes.len() < self.bounds.query_bytes
+    }
+
+    fn write(
+        &mut self,
+        now: Nanos,
+        write: &Write,
+        conn: ConnId,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let sequence = self.next;
+        let envelope = Envelope {
+            realm: write.realm as u8,
+            kind: write.kind,
+            feature: write.feature,
+            refused: 0,
+            principal: write.principal,
+            session: write.session,
+            request: write.request,
+            origin: self.origin,
+            sequence,
+        };
+        let start = envelope.begin(self.standing.level, &mut self.commands);
+        payload(&mut self.commands);
+        Envelope::finish(&mut self.commands, start);
+        let bytes = (self.commands.len() - start) as u32;
+        self.waiting.push_back(Waiting { conn, token, since: now, bytes });
+        self.waiting_bytes += bytes as usize;
+        self.next += 1;
+        self.count += 1;
+        self.issued += 1;
+        sequence
+    }
+
+    fn read(&mut self, realm: RealmId, who: Who, user: u32, after: u64, query: impl FnOnce(&mut Vec<u8>)) {
+        let tag = self.ask(who);
+        let queries = match who.level {
+            Level::Local => &mut self.local,
+            Level::Linearizable => &mut self.linear,
+        };
+        query(&mut queries.bytes);
+        queries.items.push(ReadItem {
+            tag,
+            realm: realm as u8,
+            end: queries.bytes.len() as u32,
+            after,
+            user,
+        });
+    }
+
+    fn ask(&mut self, who: Who) -> u64 {
+        self.reading += 1;
+        self.issued += 1;
+        if self.free == NONE {
+            let at = self.asked.len() as u64;
+            self.asked.push(Asked { generation: 0, next_free: NONE, waiting: Some(who) });
+            return at;
+        }
+        let at = self.free;
+        let asked = &mut self.asked[at as usize];
+        self.free = asked.next_free;
+        asked.waiting = Some(who);
+        u64::from(asked.generation) << 32 | u64::from(at)
+    }
+
+    fn touch(&mut self, realm: RealmId, id: u64) {
+        if self.touches.len() < self.bounds.touches {
+            self.touches.push((realm as u8, id));
+        } else {
+            self.touches_dropped += 1;
+        }
+    }
+
+    /// An empty buffer, with memory if one is at hand.
+    pub fn pooled(&mut self) -> Vec<u8> {
+        self.pool.pop().unwrap_or_default()
+    }
+
+    pub fn give_back(&mut self, mut buffer: Vec<u8>) {
+        let room = if buffer.capacity() <= SMALL { POOL_SMALL } else { POOL };
+        if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity()) && self.pool.len() < room {
+            buffer.clear();
+            self.pool.push(buffer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::{BootCount, NodeId};
+    use quorate_state::Command;
+
+    use super::*;
+
+    fn pending(bounds: Bounds) -> PendingRequests {
+        PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), bounds)
+    }
+
+    const PUT: Write =
+        Write { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
+
+    #[test]
+    fn writes_are_commands_with_gapless_sequences_and_settle_in_order() {
+        let mut pending = pending(Bounds::default());
+        let mut link = Link::default();
+        let conn = ConnId { slot: 3, generation: 1 };
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        assert_eq!(cx.write(&PUT, 70, |p| p.extend_from_slice(b"abc")), 1);
+        assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
+        let (first, count, bytes) = pending.take_commands(Vec::new());
+        assert_eq!((first, count), (1, 2));
+        let commands: Vec<_> =
+            Command::all(&bytes).map(|c| (c.envelope.sequence, c.payload.to_vec())).collect();
+        assert_eq!(commands, [(1, b"abc".to_vec()), (2, vec![])]);
+        assert_eq!(pending.settle(1), (conn, 70, Nanos(0)));
+        assert_eq!(pending.oldest(), 2);
+        assert_eq!(pending.settle(2), (conn, 71, Nanos(0)));
+        assert_eq!(pending.writing(), (0, 0));
+    }
+
+    #[test]
+    fn a_tag_is_good_for_one_answer() {
+        let mut pending = pending(Bounds::default());
+        let conn = ConnId { slot: 1, generation: 0 };
+        let who = |token| Who { conn, token, since: Nanos(3), level: Level::Local };
+        let first = pending.ask(who(9));
+        assert_eq!(pending.answered(first), Some(who(9)));
+        let second = pending.ask(who(10));
+        assert_eq!(second as u32, first as u32, "the slot is used again");
+        assert_eq!(pending.answered(first), None, "a late repeat finds nobody");
+        assert_eq!(pending.answered(second), Some(who(10)));
+        assert_eq!(pending.reading(), 0);
+    }
+
+    #[test]
+    fn permits_end_and_come_back() {
+        let mut pending = pending(Bounds { writes: 2, ..Bounds::default() });
+        let conn = ConnId { slot: 1, generation: 0 };
+        (0..2).for_each(|n| {
+            assert!(pending.admits());
+            pending.write(Nanos(0), &PUT, conn, n, |_| {});
+        });
+        assert!(!pending.admits());
+        pending.settle(1);
+        assert!(pending.admits());
+    }
+}

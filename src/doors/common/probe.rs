@@ -1,0 +1,161 @@
+//! What a door asks of other hosts. A probe is a conversation that knows neither sockets nor time: `drive` carries it out,
+//! outside of the loops, and tells it what happens.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+
+/// A conversation to be carried out.
+pub struct Probe {
+    pub talk: Box<dyn Talk>,
+    /// All of it takes no longer.
+    pub timeout: Nanos,
+    pub reach: Reach,
+    /// Called with the status that was found, and a text that says why.
+    pub done: Box<dyn FnOnce(&'static str, String) + Send>,
+}
+
+pub trait Talk: Send {
+    fn go_on(&mut self, event: Event<'_>) -> Step;
+}
+
+#[derive(Debug)]
+pub enum Event<'a> {
+    Begins,
+    Connected,
+    Heard(&'a [u8]),
+    /// The other side has hung up.
+    Ended,
+    /// Nothing has come, and the time is over.
+    Silence,
+    /// `answers`: somebody was there to say no.
+    Failed {
+        why: String,
+        answers: bool,
+    },
+    /// A program has ended, by itself or not, and has written this.
+    Exited(Option<i32>, &'a [u8]),
+}
+
+#[derive(Debug)]
+pub enum Step {
+    /// Leaves the connection that there is.
+    Connect(Place),
+    Say(Vec<u8>),
+    Listen,
+    Run(Vec<String>),
+    Done(&'static str, String),
+}
+
+/// Where to connect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Place {
+    pub host: String,
+    pub port: u16,
+    /// By datagrams.
+    pub is_udp: bool,
+    pub tls: Option<Tls>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tls {
+    /// What the certificate must name; empty: the host.
+    pub name: String,
+    /// Anybody may answer.
+    pub trusts_all: bool,
+    /// For HTTP/2.
+    pub is_http2: bool,
+}
+
+/// Where a probe may go, by whatever name or redirect.
+#[derive(Clone, Debug, Default)]
+pub struct Reach {
+    /// To the server's own loopback, too.
+    pub is_local: bool,
+    /// If there are any, nowhere else.
+    pub nets: Arc<[Net]>,
+}
+
+impl Reach {
+    pub fn allows(&self, to: IpAddr) -> bool {
+        let to = to.to_canonical();
+        let is_near = match to {
+            IpAddr::V4(to) => {
+                to.is_loopback() || to.is_link_local() || to.is_broadcast() || to.octets()[0] == 0
+            }
+            IpAddr::V6(to) => to.is_loopback() || to.is_unspecified() || to.is_unicast_link_local(),
+        };
+        self.is_local
+            || !is_near
+                && !to.is_multicast()
+                && (self.nets.is_empty() || self.nets.iter().any(|net| net.has(to)))
+    }
+}
+
+/// Addresses that begin alike: `10.0.0.0/8`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Net {
+    start: IpAddr,
+    bits: u32,
+}
+
+impl Net {
+    fn has(&self, address: IpAddr) -> bool {
+        let number = |address: IpAddr| match address {
+            IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
+            IpAddr::V6(address) => Ipv6Addr::to_bits(address),
+        };
+        let apart = number(self.start) ^ number(address);
+        self.start.is_ipv4() == address.is_ipv4() && apart.leading_zeros() >= self.bits
+    }
+}
+
+impl std::str::FromStr for Net {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Net, String> {
+        let bad = || format!("{text:?} is no network; write ADDRESS/BITS, such as 10.0.0.0/8");
+        let (start, bits) = text.split_once('/').unwrap_or((text, ""));
+        let start: IpAddr = start.parse().map_err(|_| bad())?;
+        let most = if start.is_ipv4() { 32 } else { 128 };
+        let bits = if bits.is_empty() { most } else { bits.parse().map_err(|_| bad())? };
+        if bits > most { Err(bad()) } else { Ok(Net { start, bits }) }
+    }
+}
+
+impl fmt::Debug for Probe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a probe of at most {} ms", self.timeout.0 / 1_000_000)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_from_elsewhere_does_not_come_near_the_server() {
+        let nets: Arc<[Net]> = ["10.0.0.0/8", "fd00::/8"].map(|net| net.parse().unwrap()).into();
+        let [far, narrow] = [Arc::default(), nets.clone()].map(|nets| Reach { is_local: false, nets });
+        for (address, anywhere, in_nets) in [
+            ("10.1.2.3", true, true),
+            ("11.1.2.3", true, false),
+            ("fd00::1", true, true),
+            ("127.0.0.1", false, false),
+            ("127.8.8.8", false, false),
+            ("0.0.0.0", false, false),
+            ("::1", false, false),
+            ("::ffff:127.0.0.1", false, false),
+            ("169.254.169.254", false, false),
+            ("fe80::1", false, false),
+            ("224.0.0.1", false, false),
+        ] {
+            let to = address.parse().unwrap();
+            assert_eq!((far.allows(to), narrow.allows(to)), (anywhere, in_nets), "{address}");
+            assert!(Reach { is_local: true, nets: nets.clone() }.allows(to));
+        }
+        assert!("10.0.0.0/33".parse::<Net>().is_err() && "x".parse::<Net>().is_err());
+    }
+}

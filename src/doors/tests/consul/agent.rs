@@ -1,0 +1,254 @@
+//! The agent's requests, from a server's own host and from others.
+
+use quorate_base::NodeId;
+use quorate_doors::Standing;
+use quorate_observe::lines::{self, Line};
+use quorate_pipeline::parcel::EdgeOut;
+use quorate_realms::Member;
+use quorate_realms::catalog::STATE;
+use quorate_state::RealmId;
+use serde_json::Value;
+use tracing::Level;
+
+use super::{ask, connect, heard, world};
+use crate::world::World;
+
+const SECOND: u64 = 1_000_000_000;
+
+/// Nothing to say but that it was done.
+fn put(world: &mut World, conn: quorate_base::ConnId, path: &str, body: &str) {
+    assert_eq!(ask(world, conn, &format!("PUT /v1/agent/{path}"), body).1, "", "{path}");
+}
+
+fn get(world: &mut World, conn: quorate_base::ConnId, path: &str) -> (u16, Value) {
+    let (status, body, _) = ask(world, conn, &format!("GET /v1/agent/{path}"), "");
+    (status, serde_json::from_str(&body).unwrap_or(Value::String(body)))
+}
+
+#[test]
+fn a_refresh_that_says_nothing_new_is_not_logged() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);
+    put(&mut world, conn, "check/pass/service:web?note=fine", "");
+    world.machine.lead(world.now);
+    world.logged.clear();
+    world.now.0 += 9 * SECOND;
+    put(&mut world, conn, "check/pass/service:web?note=fine", "");
+    assert!(world.logged.is_empty(), "{:?}", world.logged);
+    let node = world.machine.catalog(&[STATE]).server_timer("node-1").unwrap();
+    let mut touched = std::mem::take(&mut world.touched);
+    touched.retain(|(_, timer)| *timer != node);
+    let [(realm, timer)] = touched[..] else { panic!("the leader hears of it once: {touched:?}") };
+    assert!(world.machine.touch(realm, timer, world.now));
+    // The leader had given it up already: what was acknowledged still holds.
+    put(&mut world, conn, "check/pass/service:web?note=fine", "");
+    world.say(EdgeOut::Gone(vec![(RealmId::Catalog as u8, timer)]));
+    world.settle();
+    assert_eq!(world.logged.len(), 1, "{:?}", world.logged);
+    put(&mut world, conn, "check/warn/service:web", "");
+    assert_eq!(world.logged.len(), 2, "another status is written");
+    assert_eq!(get(&mut world, conn, "checks").1["service:web"]["Status"], "warning");
+}
+
+#[test]
+fn a_server_is_ended_from_its_own_host_only() {
+    let mut world = world();
+    let here = connect(&mut world, 1);
+    world.from = "10.0.0.7:1".parse().unwrap();
+    let there = connect(&mut world, 2);
+    assert_eq!(ask(&mut world, there, "PUT /v1/agent/leave", "").0, 403);
+    assert_eq!(ask(&mut world, here, "PUT /v1/agent/leave", "").0, 200);
+}
+
+/// How this member is, as clients see it.
+fn member(world: &mut World, conn: quorate_base::ConnId) -> Value {
+    let all = get(world, conn, "members").1;
+    all.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()
+}
+
+#[test]
+fn a_server_that_was_told_to_leave_has_not_failed() {
+    for (told, ending, ended) in [(true, 2, 3), (false, 1, 4)] {
+        let mut world = world();
+        let conn = connect(&mut world, 1);
+        if told {
+            put(&mut world, conn, "leave", "");
+        }
+        world.now.0 += SECOND;
+        heard(&mut world, conn);
+        assert_eq!(member(&mut world, conn), ending);
+        // Another server is asked, and this one is not heard from any more.
+        let members =
+            [1, 2].map(|id| Member { node: NodeId(id), votes: true, address: "127.0.0.1:7400".into() });
+        let standing = Standing {
+            level: quorate_doors::consul::LEVEL,
+            me: NodeId(2),
+            leader: Some(NodeId(2)),
+            members: members.into(),
+            ..Standing::default()
+        };
+        world.say(EdgeOut::Standing(standing.into()));
+        ask(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"node-1","ServiceID":"consul"}"#);
+        assert_eq!(member(&mut world, conn), ended);
+    }
+}
+
+#[test]
+fn equal_names_on_two_hosts_are_two_services() {
+    let mut world = world();
+    let here = connect(&mut world, 1);
+    world.from = "10.0.0.7:1".parse().unwrap();
+    let there = connect(&mut world, 2);
+    for (conn, port) in [(here, 1), (there, 2)] {
+        let web = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
+        put(&mut world, conn, "service/register", &web);
+    }
+    let (_, body, _) = ask(&mut world, here, "GET /v1/catalog/service/web", "");
+    let all: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!((&all[0]["Node"], &all[1]["Node"]), (&"ip-10-0-0-7".into(), &"node-1".into()));
+    assert_eq!(all[0]["Address"], "10.0.0.7");
+    put(&mut world, there, "service/deregister/web", "");
+    assert_eq!(get(&mut world, here, "services").1["web"]["Port"], 1);
+    assert_eq!(get(&mut world, there, "services").1, serde_json::json!({}));
+    assert_eq!(get(&mut world, there, "self").1["Config"]["NodeName"], "ip-10-0-0-7");
+    assert_eq!(get(&mut world, here, "checks?node=ip-10-0-0-7").1, serde_json::json!({}));
+    assert_eq!(ask(&mut world, here, "PUT /v1/agent/check/pass/service:web?node=nobody", "").0, 404);
+}
+
+#[test]
+fn local_health_is_that_of_the_worst() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let web = |id: &str, status: &str| {
+        format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#)
+    };
+    put(&mut world, conn, "service/register", &web("w1", "passing"));
+    put(&mut world, conn, "service/register", &web("w2", "warning"));
+    assert_eq!(get(&mut world, conn, "health/service/id/w1?format=text"), (200, "passing".into()));
+    let (status, all) = get(&mut world, conn, "health/service/name/web");
+    assert_eq!((status, all.as_array().unwrap().len()), (429, 2));
+    put(&mut world, conn, "service/maintenance/w1?enable=true&reason=new+disk", "");
+    assert_eq!(get(&mut world, conn, "health/service/name/web?format=text"), (503, "maintenance".into()));
+    assert_eq!(get(&mut world, conn, "checks").1["_service_maintenance:w1"]["Notes"], "new disk");
+    put(&mut world, conn, "service/maintenance/w1?enable=false", "");
+    put(&mut world, conn, "maintenance?enable=true", "");
+    assert_eq!(get(&mut world, conn, "health/service/id/w1").0, 503, "its node is being worked on");
+    assert_eq!(get(&mut world, conn, "health/service/id/w3").0, 404);
+}
+
+#[test]
+fn a_service_is_told_anew_when_it_has_changed() {
+    let mut world = world();
+    let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
+    put(&mut world, writer, "service/register", r#"{"Name":"web","Port":1}"#);
+    let (_, web) = get(&mut world, reader, "service/web");
+    let hash = web["ContentHash"].as_str().unwrap();
+    world.bytes(reader, format!("GET /v1/agent/service/web?hash={hash} HTTP/1.1\r\n\r\n").as_bytes());
+    put(&mut world, writer, "service/register", r#"{"Name":"other"}"#);
+    assert_eq!(heard(&mut world, reader), "");
+    put(&mut world, writer, "service/register", r#"{"Name":"web","Port":2}"#);
+    assert!(heard(&mut world, reader).contains(r#""Port":2"#));
+}
+
+#[test]
+fn what_is_no_check_is_refused_with_the_reason() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    for (body, status, why) in [
+        (r#"{"Name":"c"}"#, 400, "Invalid check: TTL must be > 0 for TTL checks"),
+        (r#"{"TTL":"1s"}"#, 400, "Missing check name"),
+        (r#"{"Name":"c","TTL":"1s","ServiceID":"no"}"#, 404, "ServiceID \"no\" does not exist"),
+        (r#"{"Name":"c","Args":["true"],"Interval":"1s"}"#, 500, "Scripts are disabled on this agent"),
+        (
+            r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#,
+            500,
+            "Docker checks are not",
+        ),
+        (r#"{"Name":"c","OSService":"x","Interval":"1s"}"#, 500, "checks of OS services are not"),
+    ] {
+        let (found, text, _) = ask(&mut world, conn, "PUT /v1/agent/check/register", body);
+        assert!(found == status && text.starts_with(why), "{body}: {found} {text}");
+    }
+    put(&mut world, conn, "check/register", r#"{"Name":"c","TCP":"a:1","Interval":"1s"}"#);
+    let (status, text, _) = ask(&mut world, conn, "PUT /v1/agent/check/pass/c", "");
+    assert_eq!((status, &text[..]), (500, "CheckID \"c\" does not have associated TTL"));
+}
+
+#[test]
+fn the_log_is_shown_as_it_is_written() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let line = |level, text: &str| lines::put(Line { level, at: "now".into(), text: text.into() });
+    line(Level::WARN, "a house burns");
+    world.bytes(conn, b"GET /v1/agent/monitor?loglevel=warn HTTP/1.1\r\n\r\n");
+    assert!(heard(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
+    line(Level::INFO, "a bird sings");
+    line(Level::WARN, "a tree falls");
+    world.now.0 += SECOND;
+    let told = heard(&mut world, conn);
+    assert!(told.contains("now [WARN]  agent: a tree falls\n"), "{told}");
+    assert!(!told.contains("bird") && !told.contains("burns"), "{told}");
+    let other = connect(&mut world, 2);
+    assert_eq!(get(&mut world, other, "monitor?loglevel=loud").0, 400);
+}
+
+#[test]
+fn metrics_are_told_again_and_again() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    world.bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
+    let begin = heard(&mut world, conn);
+    assert!(begin.contains("Transfer-Encoding: chunked\r\n") && begin.contains("consul.raft.applied_index"));
+    world.now.0 += 9 * SECOND;
+    assert_eq!(heard(&mut world, conn), "");
+    world.now.0 += SECOND;
+    let next = heard(&mut world, conn);
+    let (length, body) = next.split_once("\r\n").unwrap();
+    assert_eq!(usize::from_str_radix(length, 16).unwrap() + 2, body.len());
+    assert!(serde_json::from_str::<Value>(body).unwrap()["Gauges"].is_array());
+    let other = connect(&mut world, 2);
+    assert_eq!(get(&mut world, other, "self").1["DebugConfig"]["EnableDebug"], false);
+}
+
+#[test]
+fn a_node_that_does_not_answer_can_be_taken_out() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let dead = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
+    for (status, left) in [("passing", true), ("critical", false)] {
+        ask(&mut world, conn, "PUT /v1/catalog/register", &dead.replace("passing", status));
+        put(&mut world, conn, "force-leave/n", "");
+        let (_, nodes, _) = ask(&mut world, conn, "GET /v1/catalog/nodes", "");
+        assert_eq!(nodes.contains("10.0.0.8"), left, "{status}");
+    }
+    put(&mut world, conn, "join/127.0.0.1:1", "");
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/join/10.0.0.8", "").0, 500);
+    assert_eq!(get(&mut world, conn, "metrics").1["Samples"], serde_json::json!([]));
+}
+
+/// Clients with read access to a service could read the token of its sidecar.
+#[test]
+fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    for sidecar in ["SidecarService", "sidecar_service"] {
+        let check = r#"{"HTTP":"http://a","Interval":"10s","Header":{"Authorization":["secret"]}}"#;
+        let sidecar = format!(r#"{{"{sidecar}":{{"Token":"secret","Check":{check}}}}}"#);
+        let web = format!(r#"{{"Name":"web","Token":"secret","Check":{check},"Connect":{sidecar}}}"#);
+        put(&mut world, conn, "service/register", &web);
+        for path in [
+            "agent/services",
+            "agent/service/web",
+            "agent/checks",
+            "agent/health/service/id/web",
+            "catalog/service/web",
+            "catalog/node/node-1",
+            "health/service/web",
+            "health/checks/web",
+        ] {
+            let (_, body, _) = ask(&mut world, conn, &format!("GET /v1/{path}"), "");
+            assert!(body.contains("web") && !body.contains("secret"), "{path}: {body}");
+        }
+    }
+}

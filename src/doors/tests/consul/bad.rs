@@ -1,0 +1,188 @@
+//! What nobody should send. Whoever does is told, or loses its connection; all others are served as before.
+
+use quorate_doors::consul::Config;
+use quorate_doors::consul::rights::Guard;
+
+use super::*;
+
+/// All that is said to these bytes, and whether the connection lives. A client that is not told of its end would send the next
+/// request into it.
+fn told(world: &mut World, bytes: &[u8]) -> (String, bool) {
+    let conn = connect(world, 7);
+    world.bytes(conn, bytes);
+    let said = heard(world, conn);
+    let lives = !world.net.closed.contains(&conn);
+    assert_eq!(said.contains("\r\nConnection: close\r\n"), !lives, "{said}");
+    world.end(conn);
+    (said, lives)
+}
+
+fn status(said: &str) -> Vec<&str> {
+    said.split("HTTP/1.1 ").skip(1).map(|response| &response[..3]).collect()
+}
+
+#[test]
+fn what_has_no_clear_end_ends_the_connection() {
+    let mut world = world();
+    let put = |headers: &str| format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
+    for (bytes, code) in [
+        (put("Content-Length: 0\r\nTransfer-Encoding: chunked"), "400"),
+        (put("Content-Length: 5\r\nContent-Length: 6"), "400"),
+        (put("Content-Length: -1"), "400"),
+        (put("Content-Length: 99999999999"), "413"),
+        (put("Transfer-Encoding: chunked").replace("5\r\nhello", "ffffffffffffffff\r\nhello"), "400"),
+        (put(&"A: b\r\n".repeat(200)), "431"),
+        (put(&format!("A: {}", "b".repeat(20_000))), "431"),
+        ("\x16\x03\x01\x02\0\x01".into(), "400"),
+    ] {
+        let (said, lives) = told(&mut world, bytes.as_bytes());
+        assert_eq!((status(&said), lives), (vec![code], false), "{:.80}", bytes);
+    }
+    let (said, _) = told(&mut world, b"GET /v1/kv/a HTTP/1.1\r\n\r\n");
+    assert_eq!(status(&said), ["404"], "none of them was carried out");
+}
+
+/// It was read again from its first byte behind each byte that came, for a second or more, and its lane stood still.
+#[test]
+fn a_head_that_comes_in_two_parts_is_read_a_few_times() {
+    let (mut world, began) = (world(), std::time::Instant::now());
+    let head = format!("GET /v1/kv/a HTTP/1.1\r\nA: {}\r\n\r\n", "x".repeat(16_000));
+    for _ in 0..20 {
+        let conn = connect(&mut world, 1);
+        world.bytes(conn, &head.as_bytes()[..10]);
+        world.bytes(conn, &head.as_bytes()[10..]);
+        assert_eq!(status(&heard(&mut world, conn)), ["404"]);
+        world.end(conn);
+    }
+    assert!(began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
+}
+
+#[test]
+fn a_request_that_does_not_come_to_its_end_is_given_up() {
+    let mut world = world();
+    let [slow, other] = [1, 2].map(|slot| connect(&mut world, slot));
+    for beginning in ["PUT /v1/k", "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\n1234"] {
+        let slow = connect(&mut world, 3);
+        for byte in beginning.bytes() {
+            world.bytes(slow, &[byte]);
+            world.now.0 += SECOND / 4;
+            assert_eq!(heard(&mut world, slow), "");
+        }
+        world.now.0 += 30 * SECOND;
+        let said = heard(&mut world, slow);
+        assert_eq!((status(&said), world.net.closed.contains(&slow)), (vec!["408"], true));
+        assert!(said.contains("\r\nConnection: close\r\n"), "{said}");
+        world.end(slow);
+    }
+    // Who says nothing at all is let be, as clients keep connections.
+    world.now.0 += 3600 * SECOND;
+    assert_eq!([slow, other].map(|conn| ask(&mut world, conn, "GET /v1/kv/?keys", "").0), [200, 200]);
+}
+
+#[test]
+fn a_path_means_one_thing_however_it_is_spelled() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    ask(&mut world, conn, "PUT /v1/kv/b", "x");
+    for (path, code) in [
+        ("/v1/kv/b", 200),
+        ("/v1/k%76/b", 200),
+        ("http://consul:8500/v1/kv/b", 200),
+        ("/v1/kv/a/../b", 307),
+        ("/v1/kv/a/%2e%2e/b", 307),
+        ("/v1/kv/a%2F..%2fb", 307),
+        ("/v1//kv/b", 307),
+        ("/v1/kv/%00", 400),
+        ("/v1/kv/%zz", 400),
+        ("/v1/kv/b?index=-1", 400),
+        ("/v1/kv/b?index=1&wait=soon", 400),
+        ("/v1/kv/b?cas=99999999999999999999999", 200),
+    ] {
+        assert_eq!(ask(&mut world, conn, &format!("GET {path}"), "").0, code, "{path}");
+    }
+    ask(&mut world, conn, "PUT /v1/kv/empty", "");
+    for key in ["b", "empty"] {
+        world.bytes(conn, format!("GET /v1/kv/{key}?raw HTTP/1.1\r\n\r\n").as_bytes());
+        let raw = heard(&mut world, conn);
+        for header in [
+            "Content-Type: text/plain",
+            "X-Content-Type-Options: nosniff",
+            "Content-Security-Policy: sandbox",
+        ] {
+            assert!(raw.contains(header), "a browser would run what somebody has put there: {raw}");
+        }
+    }
+}
+
+#[test]
+fn a_body_that_is_wrong_costs_its_request_and_no_more() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let deep = format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
+    let txn = |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
+    for (request, body, code) in [
+        ("PUT /v1/agent/service/register", &deep[..], 400),
+        ("PUT /v1/agent/service/register", r#"{"Name":"a","Port":1e999}"#, 400),
+        ("PUT /v1/agent/service/register", r#"{"Name":"a","Port":99999999999999999999}"#, 400),
+        ("PUT /v1/agent/service/register", "{\"Name\":\"\u{1}\"}", 400),
+        ("PUT /v1/catalog/register", "\u{feff}{}", 400),
+        ("PUT /v1/txn", &txn("no base64!"), 400),
+        ("PUT /v1/txn", &txn(&"AAAA".repeat(200_000)), 413),
+        ("PUT /v1/kv/a", &"x".repeat((512 << 10) + 1), 413),
+        ("PUT /v1/session/create", r#"{"TTL":"1s"}"#, 500),
+        ("PUT /v1/session/create", r#"{"TTL":"25h"}"#, 500),
+    ] {
+        let (found, said, _) = ask(&mut world, conn, request, body);
+        assert_eq!(found, code, "{request} {:.80}: {said:.200}", body);
+    }
+    // Of a name that stands twice the last value counts, as there.
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"a","Name":"b"}"#).0, 200);
+    assert_eq!(ask(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"b":[],"consul":[]}"#);
+}
+
+/// Somebody who reads a page on a server's own host would change the catalog without knowing it.
+#[test]
+fn web_pages_of_other_hosts_are_refused() {
+    const BROWSER: &str = "User-Agent: Mozilla/5.0";
+    let mut world = world();
+    for (headers, code) in [
+        ("Host: evil.example:8500\r\nUser-Agent: curl/8", "200"),
+        ("Host: localhost:8500\r\nUser-Agent: Mozilla/5.0", "200"),
+        ("Host: [::1]:8500\r\nOrigin: http://[::1]:8500", "200"),
+        ("Host: 127.0.0.1:8500\r\nOrigin: http://evil.example", "403"),
+        ("Host: 127.0.0.1:8500\r\nOrigin: null", "403"),
+        ("Host: evil.example:8500\r\nOrigin: http://evil.example:8500", "403"),
+        (&format!("Host: evil.example:8500\r\n{BROWSER}"), "403"),
+    ] {
+        let put = format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\nContent-Length: 1\r\n\r\nx");
+        assert_eq!(status(&told(&mut world, put.as_bytes()).0), [code], "{headers}");
+    }
+}
+
+#[test]
+fn one_address_has_so_many_connections() {
+    let mut world = guarded(Config { per_address_max: 2, ..config() });
+    let [first, _, third] = [1, 2, 3].map(|slot| connect(&mut world, slot));
+    assert_eq!(status(&heard(&mut world, third)), ["429"]);
+    assert!(world.net.closed.contains(&third));
+    world.end(first);
+    let fourth = connect(&mut world, 4);
+    assert_eq!(ask(&mut world, fourth, "GET /v1/kv/?keys", "").0, 200);
+}
+
+/// What stands in an archive that is not read would be taken for requests.
+#[test]
+fn a_snapshot_that_is_refused_ends_its_connection() {
+    let within = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";
+    for (guard, path, code) in [
+        (Guard::Deny, "/v1/snapshot", "403"),
+        (Guard::Off, "/v1/snapshot?dc=x", "500"),
+        (Guard::Off, "/v1/snapshot?stale", "500"),
+        (Guard::Off, "/v1/snapshots", "404"),
+    ] {
+        let mut world = guarded(Config { guard, ..config() });
+        let put = format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{within}", within.len());
+        let (said, lives) = told(&mut world, put.as_bytes());
+        assert_eq!((status(&said), lives), (vec![code], false), "{path}");
+    }
+}

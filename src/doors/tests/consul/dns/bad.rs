@@ -1,0 +1,142 @@
+//! What nobody should send.
+
+use quorate_doors::consul::dns::question::HEADER;
+
+use super::*;
+
+fn read(bytes: &[u8]) -> Result<Question, Unread> {
+    Question::read(bytes, true, &Config::default())
+}
+
+/// A header with so many questions, and records of the three other sections.
+fn head(flags: [u8; 2], counts: [u8; 4]) -> Vec<u8> {
+    let [questions, answers, authority, additional] = counts;
+    vec![7, 9, flags[0], flags[1], 0, questions, 0, answers, 0, authority, 0, additional]
+}
+
+const NAME: &[u8] = b"\x03web\x07service\x06consul\0";
+const A_IN: &[u8] = &[0, 1, 0, 1];
+const OPT: &[u8] = &[0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
+
+fn message(counts: [u8; 4], parts: &[&[u8]]) -> Vec<u8> {
+    [&[&head([1, 0], counts)[..]], parts].concat().concat()
+}
+
+fn is_refused(bytes: &[u8], code: Rcode) {
+    let Err(Unread::Said(said)) = read(bytes) else { panic!("{bytes:?}") };
+    let header = Message::from_octets(&said[..]).unwrap();
+    assert_eq!((header.header().id(), header.header().rcode()), (0x0709, code), "{bytes:?}");
+    assert!(header.header().qr() && header.header_counts().qdcount() == 0);
+}
+
+#[test]
+fn a_message_without_a_whole_header_gets_no_answer() {
+    let whole = message([1, 0, 0, 0], &[NAME, A_IN]);
+    assert!(read(&whole).is_ok());
+    for length in 0..HEADER {
+        assert_eq!(read(&whole[..length]).unwrap_err(), Unread::Silence);
+    }
+    // An answer to an answer could go on for ever.
+    assert_eq!(read(&[&head([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(), Unread::Silence);
+}
+
+#[test]
+fn there_is_one_question_and_it_is_whole() {
+    is_refused(&message([0, 0, 0, 0], &[]), Rcode::FORMERR);
+    is_refused(&message([2, 0, 0, 0], &[NAME, A_IN, NAME, A_IN]), Rcode::FORMERR);
+    let whole = message([1, 0, 0, 0], &[NAME, A_IN]);
+    (HEADER..whole.len()).for_each(|length| is_refused(&whole[..length], Rcode::FORMERR));
+}
+
+#[test]
+fn names_end_and_have_their_bounds() {
+    let of = |name: &[u8]| message([1, 0, 0, 0], &[name, A_IN]);
+    let label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
+    is_refused(&of(&[0xc0, 12]), Rcode::FORMERR); // Points to itself;
+    is_refused(&of(&[0xc0, 14, 0xc0, 12]), Rcode::FORMERR); // ahead, and back;
+    is_refused(&of(&[1, b'a', 0xc0, 12]), Rcode::FORMERR); // and gets longer each time.
+    assert!(read(&of(&[label(63), vec![0]].concat())).is_ok());
+    is_refused(&of(&[label(64), vec![0]].concat()), Rcode::FORMERR);
+    let long = |last| of(&[label(63).repeat(3), label(last), vec![0]].concat());
+    assert!(read(&long(61)).is_ok(), "255 bytes");
+    is_refused(&long(62), Rcode::FORMERR);
+}
+
+#[test]
+fn what_stands_behind_the_question_is_one_record_of_the_asker() {
+    assert!(read(&message([1, 0, 0, 1], &[NAME, A_IN, OPT])).is_ok());
+    is_refused(&message([1, 0, 0, 2], &[NAME, A_IN, OPT, OPT]), Rcode::FORMERR);
+    is_refused(&message([1, 0, 0, 1], &[NAME, A_IN]), Rcode::FORMERR);
+    is_refused(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[9]]), Rcode::FORMERR);
+    // An option that is longer than all of them.
+    is_refused(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[4, 0, 8, 0, 99]]), Rcode::FORMERR);
+    is_refused(&message([1, 9, 0, 0], &[NAME, A_IN]), Rcode::FORMERR);
+}
+
+/// What is said back is short, however much was said.
+#[test]
+fn an_asker_s_network_is_told_once() {
+    let subnet = [0, 8, 0, 7, 0, 1, 24, 9, 10, 0, 1];
+    let with = |options: &[u8]| {
+        let length = (options.len() as u16).to_be_bytes();
+        let whole = message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..9], &length, options]);
+        read(&whole).map(|question| question.options.unwrap())
+    };
+    let said = with(&subnet.repeat(300)).unwrap();
+    assert_eq!(said[9..], [0, 11, 0, 8, 0, 7, 0, 1, 24, 0, 10, 0, 1]);
+    assert!(
+        with(&[0, 8, 0, 3, 0, 1, 24]).is_err() && with(&[&[0, 8, 0, 21][..], &[1; 21]].concat()).is_err()
+    );
+}
+
+#[test]
+fn zones_are_not_handed_out_and_nothing_is_changed() {
+    for (rtype, asked) in [
+        (Rtype::AXFR, Asked::Refused(Rcode::NOTIMP)),
+        (Rtype::IXFR, Asked::Refused(Rcode::NOTIMP)),
+        (Rtype::ANY, Asked::Service { name: "web".into(), tag: None }),
+    ] {
+        assert_eq!(question("web.service.consul", rtype, None).asked, asked);
+    }
+    let update = [&head([5 << 3, 0], [1, 0, 0, 0]), NAME, A_IN].concat();
+    is_refused(&update, Rcode::NOTIMP);
+}
+
+#[test]
+fn no_answer_is_longer_than_its_asker_or_anybody_takes() {
+    let meta = vec![("k".into(), "v".repeat(250)); 9];
+    let all: Vec<Instance> = (0..5000)
+        .map(|n| host(&format!("n{n}"), &format!("10.1.{}.{}", n / 250, n % 250)))
+        .map(|host| instance(Host { meta: meta.clone(), ..host }, ""))
+        .collect();
+    for rtype in [Rtype::A, Rtype::AAAA, Rtype::SRV, Rtype::ANY, Rtype::TXT] {
+        for size in [None, Some(0), Some(512), Some(513), Some(1232), Some(4096), Some(65535)] {
+            let question = question("web.service.consul", rtype, size);
+            let answer = answer(&question, &found(&all, 0), &Config::default(), 7);
+            let most = size.unwrap_or(0).clamp(512, 4096);
+            assert!(answer.len() <= most.into(), "{rtype} {size:?}: {}", answer.len());
+        }
+    }
+    let bytes = question("web.service.consul", Rtype::SRV, None).bytes().to_vec();
+    let by_tcp = Question::read(&bytes, false, &Config::default()).unwrap();
+    let answer = answer(&by_tcp, &found(&all, 0), &Config::default(), 7);
+    assert!(answer.len() <= 65535 && answer.len() > 60_000, "{}", answer.len());
+}
+
+#[test]
+fn any_bytes_are_read_without_harm() {
+    let mut chance = quorate_base::Rng::new(1);
+    let whole = message([1, 0, 0, 1], &[NAME, A_IN, OPT]);
+    for _ in 0..20_000 {
+        let mut bytes = whole.clone();
+        for _ in 0..chance.between(1, 6) {
+            let at = chance.below(bytes.len() as u64) as usize;
+            bytes[at] = chance.next_u64() as u8;
+        }
+        bytes.truncate(chance.between(0, 2 * bytes.len() as u64) as usize);
+        if let Ok(question) = read(&bytes) {
+            let answer = answer(&question, &Found::Nothing, &Config::default(), 7);
+            assert!(answer.len() <= 512.max(question.datagram.unwrap().into()));
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The door within a real edge stage, before a real catalog.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_base::ports::Datagrams;
+use quorate_doors::consul;
+
+use super::*;
+use crate::consul::{ask as http, world};
+use crate::world::World;
+
+const RATE: usize = 200;
+
+/// As the tests of whole edges have it.
+pub fn door() -> Dns {
+    let recursors = vec!["192.0.2.1:53".parse().unwrap(), "192.0.2.2:53".parse().unwrap()];
+    let service_ttls = vec![("*".into(), 1), ("we*".into(), 2), ("web".into(), 3)];
+    let config = Config { recursors, service_ttls, rate: RATE as u32, ..Config::default() };
+    Dns::new(Arc::new(config), 7, || 7000)
+}
+
+fn client(n: u8) -> SocketAddr {
+    SocketAddr::from(([10, 9, n, 1], 4000))
+}
+
+fn bytes(name: &str, rtype: Rtype) -> Vec<u8> {
+    question(name, rtype, None).bytes().to_vec()
+}
+
+fn send(world: &mut World, at: Listener, all: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, Vec<u8>)> {
+    let mut datagrams = Datagrams::default();
+    all.iter().for_each(|(from, bytes)| datagrams.push(*from, |out| out.extend_from_slice(bytes)));
+    world.datagrams(at, &datagrams);
+    world.settle();
+    world.net.datagrams.drain(..).map(|(_, to, bytes)| (to, bytes)).collect()
+}
+
+fn code(bytes: &[u8]) -> Rcode {
+    Message::from_octets(bytes).unwrap().header().rcode()
+}
+
+/// Its answers and their time to live, as text.
+fn answers(bytes: &[u8]) -> Vec<String> {
+    let message = Message::from_octets(bytes).unwrap();
+    let rows = message.answer().unwrap().map(|row| row.unwrap().to_record::<AllRecordData<_, _>>());
+    rows.map(|row| row.unwrap().unwrap())
+        .map(|row| format!("{} {}", row.ttl().as_secs(), row.data()))
+        .collect()
+}
+
+fn register(world: &mut World) {
+    let conn = world.connect_to(1, consul::LISTENER);
+    for (node, address, service) in [
+        ("a", "10.0.0.1", r#"{"Service":"web","Tags":["eu"],"Port":80}"#),
+        (
+            "b",
+            "10.0.0.2",
+            r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"Warning":2}}"#,
+        ),
+        ("c", "10.0.0.3", r#"{"Service":"web","Port":82}"#),
+    ] {
+        let status = if node == "c" { "critical" } else { "warning" };
+        let body = format!(
+            r#"{{"Node":"{node}","Address":"{address}","Service":{service},"Check":{{"CheckID":"k","ServiceID":"web","Status":"{status}"}}}}"#
+        );
+        assert_eq!(http(world, conn, "PUT /v1/catalog/register", &body).1, "true");
+    }
+}
+
+#[test]
+fn the_catalog_answers_datagrams_each_to_its_sender() {
+    let mut world = world();
+    register(&mut world);
+    let mut ask = |name: &str, rtype| {
+        let got = send(&mut world, LISTENER, &[(client(1), bytes(name, rtype))]);
+        let [(to, answer)] = &got[..] else { panic!("{got:?}") };
+        assert_eq!(*to, client(1));
+        let mut rows = answers(answer);
+        rows.sort_unstable();
+        rows
+    };
+    assert_eq!(ask("web.service.consul", Rtype::A), ["3 10.0.0.1", "3 10.1.1.2"]);
+    assert_eq!(ask("EU.web.service.consul", Rtype::A), ["3 10.0.0.1"]);
+    let all = ["3 1 1 80 a.node.dc1.consul", "3 1 2 81 0a010102.addr.dc1.consul"];
+    assert_eq!(ask("_web._tcp.service.consul", Rtype::SRV), all);
+    assert_eq!(ask("_web._tcp.consul", Rtype::SRV), all);
+    assert_eq!(ask("b.node.consul", Rtype::A), ["0 10.0.0.2"]);
+    assert_eq!(ask("2.0.0.10.in-addr.arpa", Rtype::PTR), ["0 b.node.dc1.consul."]);
+    assert_eq!(ask("2.1.1.10.in-addr.arpa", Rtype::PTR), ["0 web.service.dc1.consul."]);
+    assert_eq!(ask("consul", Rtype::NS), ["0 node-1.node.dc1.consul."]);
+
+    let many: Vec<_> = (1..100).map(|n| (client(n), bytes("web.service.consul", Rtype::A))).collect();
+    let got = send(&mut world, LISTENER, &many);
+    assert!(got.iter().map(|(to, _)| *to).eq((1..100).map(client)));
+    let first = |first: &str| got.iter().filter(|(_, answer)| answers(answer)[0].ends_with(first)).count();
+    assert!(first("10.0.0.1") > 20 && first("10.1.1.2") > 20, "each is the first to some");
+}
+
+#[test]
+fn prepared_queries_are_executed_by_name() {
+    let mut world = world();
+    register(&mut world);
+    let conn = world.connect_to(2, consul::LISTENER);
+    for (node, place) in [("a", 9), ("b", 1), ("here", 0)] {
+        http(
+            &mut world,
+            conn,
+            "PUT /v1/catalog/register",
+            &format!(r#"{{"Node":"{node}","Address":"10.0.0.4"}}"#),
+        );
+        let body = format!(r#"{{"Node":"{node}","Coord":{{"Vec":[{place},0,0,0,0,0,0,0]}}}}"#);
+        assert_eq!(http(&mut world, conn, "PUT /v1/coordinate/update", &body).0, 200);
+    }
+    for body in [
+        r#"{"Name":"all","Service":{"Service":"web","Near":"here","IgnoreCheckIDs":["k"]},"DNS":{"TTL":"7s"}}"#,
+        r#"{"Name":"eu","Template":{"Type":"name_prefix_match"},"Service":{"Service":"${name.suffix}","Tags":["eu"]}}"#,
+    ] {
+        assert_eq!(http(&mut world, conn, "POST /v1/query", body).0, 200);
+    }
+    let mut ask = |name: &str, rtype| {
+        let got = send(&mut world, LISTENER, &[(client(1), bytes(name, rtype))]);
+        (code(&got[0].1), answers(&got[0].1))
+    };
+    let all = ["7 10.1.1.2", "7 10.0.0.4", "7 10.0.0.3"].map(String::from);
+    assert_eq!(ask("all.query.consul", Rtype::A), (Rcode::NOERROR, all.to_vec()));
+    let of_template = (Rcode::NOERROR, vec!["3 1 1 80 a.node.dc1.consul".to_string()]);
+    assert_eq!(ask("_euweb._tcp.query.consul", Rtype::SRV), of_template);
+    assert_eq!(ask("none.query.consul", Rtype::A), (Rcode::NXDOMAIN, vec![]));
+}
+
+#[test]
+fn names_tell_no_more_than_anybody_may_read() {
+    use quorate_realms::catalog::rights::{ANONYMOUS, By};
+    let mut world = world();
+    register(&mut world);
+    let state = world.machine.catalog(&[quorate_realms::catalog::STATE]);
+    let knows = |by, name: &str, rtype| {
+        let config = Config { by, ..Config::default() };
+        let asked = question(name, rtype, None).asked;
+        let mut chance = quorate_base::Rng::new(1);
+        let mut finder = find::Finder::default();
+        match finder.find(&asked, &state, &config, quorate_base::Nanos(0), &mut chance) {
+            Found::Instances { all, .. } => !all.is_empty(),
+            Found::Servers(all) => !all.is_empty(),
+            Found::Nothing => false,
+            _ => true,
+        }
+    };
+    for (name, rtype) in [
+        ("web.service.consul", Rtype::A),
+        ("b.node.consul", Rtype::A),
+        ("2.0.0.10.in-addr.arpa", Rtype::PTR),
+        ("2.1.1.10.in-addr.arpa", Rtype::PTR),
+        ("consul", Rtype::NS),
+    ] {
+        assert!(knows(None, name, rtype), "{name}");
+        assert!(knows(Some(By { token: ANONYMOUS, is_open: true }), name, rtype), "{name}");
+        assert!(!knows(Some(By { token: ANONYMOUS, is_open: false }), name, rtype), "{name}");
+    }
+}
+
+#[test]
+fn what_has_changed_is_told_soon() {
+    let mut world = world();
+    register(&mut world);
+    let count = |world: &mut World| {
+        let got = send(world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::A))]);
+        answers(&got[0].1).len()
+    };
+    assert_eq!(count(&mut world), 2);
+    let conn = world.connect_to(2, consul::LISTENER);
+    http(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"a"}"#);
+    world.now.0 += 1_000_000;
+    assert_eq!(count(&mut world), 1);
+}
+
+#[test]
+fn connections_have_their_answers_in_order_and_end_when_they_are_silent() {
+    let mut world = world();
+    register(&mut world);
+    let conn = world.connect_to(3, LISTENER);
+    let framed = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
+    let all =
+        [framed(bytes("web.service.consul", Rtype::A)), framed(bytes("b.node.consul", Rtype::A))].concat();
+    // Byte by byte.
+    all.iter().for_each(|byte| world.bytes(conn, &[*byte]));
+    world.settle();
+    let got = world.take_bytes(conn);
+    let (length, rest) = got.split_first_chunk::<2>().unwrap();
+    let (first, second) = rest.split_at(u16::from_be_bytes(*length).into());
+    assert_eq!((answers(first).len(), answers(&second[2..])), (2, vec!["0 10.0.0.2".into()]));
+
+    // A byte every five seconds is no question.
+    let slow = world.connect_to(4, LISTENER);
+    for byte in &all[..2] {
+        assert!(!world.net.closed.contains(&slow));
+        world.bytes(slow, &[*byte]);
+        world.now.0 += 5_000_000_000;
+        world.settle();
+    }
+    assert!(world.net.closed.contains(&slow) && world.net.closed.contains(&conn));
+    let empty = world.connect_to(5, LISTENER);
+    world.bytes(empty, &[0, 0]);
+    world.settle();
+    assert!(world.net.closed.contains(&empty));
+}
+
+#[test]
+fn other_names_are_asked_for_elsewhere_in_number_and_time_bounded() {
+    let mut world = world();
+    let foreign = bytes("example.com", Rtype::A);
+    let back = Listener::to_ask(LISTENER.door, "192.0.2.1".parse().unwrap());
+    let asked = send(&mut world, LISTENER, &[(client(1), foreign.clone())]);
+    let [(server, question)] = &asked[..] else { panic!("{asked:?}") };
+    assert_eq!((server.to_string(), &question[2..]), ("192.0.2.1:53".into(), &foreign[2..]));
+
+    // Somebody else's word, or one about something else, counts for nothing.
+    let mut answer = question.clone();
+    answer[2] |= 0x80;
+    let mut other = bytes("example.org", Rtype::A);
+    other[..3].copy_from_slice(&answer[..3]);
+    assert!(send(&mut world, back, &[(client(1), answer.clone()), (*server, other)]).is_empty());
+    let mut fails = answer.clone();
+    fails[3] = 2;
+    let next = send(&mut world, back, &[(*server, fails)]);
+    let [(server, question)] = &next[..] else { panic!("{next:?}") };
+    assert_eq!(server.to_string(), "192.0.2.2:53");
+    answer[..2].copy_from_slice(&question[..2]);
+    let told = send(&mut world, back, &[(*server, answer.clone()), (*server, answer.clone())]);
+    answer[..2].copy_from_slice(&foreign[..2]);
+    assert_eq!(told, [(client(1), answer)]);
+
+    // Nobody answers: two seconds for each of the two.
+    let all: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), foreign.clone())).collect();
+    let mut failed = send(&mut world, LISTENER, &all);
+    let asked = failed.extract_if(.., |(to, _)| to.port() == 53);
+    assert!(asked.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"), "the one that has answered");
+    assert_eq!(failed.len(), 76, "as many are too many");
+    for _ in 0..2 {
+        world.now.0 += 2_000_000_000;
+        world.settle();
+    }
+    let told =
+        world.net.datagrams.iter().filter(|(_, to, bytes)| to.port() != 53 && code(bytes) == Rcode::SERVFAIL);
+    assert_eq!(told.count(), 1024);
+}
+
+#[test]
+fn a_service_at_a_host_elsewhere_is_told_with_its_addresses() {
+    let mut world = world();
+    let conn = world.connect_to(1, consul::LISTENER);
+    let body = r#"{"Node":"db","Address":"db.example.com","Service":{"Service":"web","Port":5432}}"#;
+    assert_eq!(http(&mut world, conn, "PUT /v1/catalog/register", body).1, "true");
+    let back = Listener::to_ask(LISTENER.door, "192.0.2.1".parse().unwrap());
+    let asked = send(&mut world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::ANY))]);
+    let question = Message::from_octets(asked[0].1.clone()).unwrap();
+    let first = question.sole_question().unwrap();
+    assert_eq!((first.qname().to_string(), first.qtype()), ("db.example.com".into(), Rtype::A));
+    let mut answer = MessageBuilder::new_vec().start_answer(&question, Rcode::NOERROR).unwrap();
+    let name = "db.example.com".parse::<Name<Vec<u8>>>().unwrap();
+    answer.push((name, 60, domain::rdata::A::from_octets(10, 7, 7, 7))).unwrap();
+    let told = send(&mut world, back, &[(asked[0].0, answer.finish())]);
+    assert_eq!(
+        (told[0].0, answers(&told[0].1)),
+        (client(1), vec!["3 db.example.com.".into(), "3 10.7.7.7".into()])
+    );
+
+    // Nobody knows it.
+    send(&mut world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::A))]);
+    for _ in 0..2 {
+        world.now.0 += 2_000_000_000;
+        world.settle();
+    }
+    assert_eq!(answers(&world.net.datagrams.last().unwrap().2), ["3 db.example.com."]);
+}
+
+#[test]
+fn a_network_that_asks_too_much_is_told_to_come_by_tcp() {
+    let mut world = world();
+    let all = vec![(client(1), bytes("x.service.consul", Rtype::A)); RATE + 10];
+    let got = send(&mut world, LISTENER, &all);
+    let is_cut = |bytes: &Vec<u8>| Message::from_octets(bytes).unwrap().header().tc();
+    let cut: Vec<_> = got.iter().filter(|(_, bytes)| is_cut(bytes)).collect();
+    assert_eq!((got.len(), cut.len()), (RATE + 10, 10));
+    assert!(cut.iter().all(|(_, bytes)| bytes.len() == all[0].1.len()), "no longer than the question");
+}

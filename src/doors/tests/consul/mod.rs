@@ -1,0 +1,286 @@
+//! The Consul door within a real edge stage, before real realms, without a log between them.
+
+use std::cell::RefCell;
+
+use quorate_base::{ConnId, NodeId};
+use quorate_doors::probe::Probe;
+use quorate_doors::{Bounds, Standing, etcd};
+use quorate_pipeline::parcel::EdgeOut;
+use quorate_realms::{Machine, Member};
+
+use crate::world::World;
+
+mod agent;
+mod archive;
+mod bad;
+pub mod dns;
+mod lists;
+mod probes;
+mod rest;
+mod rights;
+
+const SECOND: u64 = 1_000_000_000;
+
+thread_local! {
+    /// What the server has begun to probe.
+    pub static PROBES: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
+}
+
+pub fn config() -> quorate_doors::consul::Config {
+    let probe = |probe| PROBES.with_borrow_mut(|all| all.push(probe));
+    quorate_doors::consul::Config {
+        world: Some(quorate_doors::consul::World {
+            stop: || {},
+            probe,
+            wall_ms: || 0,
+            read: |_| Err(String::new()),
+        }),
+        ..quorate_doors::consul::Config::default()
+    }
+}
+
+pub fn world() -> World {
+    guarded(config())
+}
+
+pub fn guarded(config: quorate_doors::consul::Config) -> World {
+    let mut world = World::made(Bounds::default(), Machine::new(), 1, 0, etcd::Config::default(), config);
+    world.say(EdgeOut::Standing(alone(quorate_doors::consul::LEVEL).into()));
+    world.say(EdgeOut::Serving(true));
+    world.settle();
+    world
+}
+
+/// `level`: what all members know.
+fn alone(level: u16) -> Standing {
+    let me = Member { node: NodeId(1), votes: true, address: "127.0.0.1:7400".into() };
+    Standing { level, me: NodeId(1), leader: Some(NodeId(1)), members: vec![me], ..Standing::default() }
+}
+
+pub fn connect(world: &mut World, slot: u32) -> ConnId {
+    world.connect_to(slot, quorate_doors::consul::LISTENER)
+}
+
+pub fn heard(world: &mut World, conn: ConnId) -> String {
+    world.settle();
+    String::from_utf8(world.take_bytes(conn)).unwrap()
+}
+
+/// Status and body of one response, and its index.
+pub fn ask(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16, String, u64) {
+    world.bytes(
+        conn,
+        format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
+    parse(&heard(world, conn))
+}
+
+pub fn parse(response: &str) -> (u16, String, u64) {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no response: {response:?}"));
+    let index = head
+        .split_once("X-Consul-Index: ")
+        .map_or(0, |(_, rest)| rest.lines().next().unwrap().parse().unwrap());
+    (head[9..12].parse().unwrap(), body.into(), index)
+}
+
+#[test]
+fn keys_are_put_and_got() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    assert_eq!(ask(&mut world, conn, "PUT /v1/kv/a?flags=7", "hello").1, "true");
+    let (status, body, index) = ask(&mut world, conn, "GET /v1/kv/a", "");
+    let entry = format!(
+        r#"[{{"LockIndex":0,"Key":"a","Flags":7,"Value":"aGVsbG8=","CreateIndex":{index},"ModifyIndex":{index}}}]"#
+    );
+    assert_eq!((status, body), (200, entry));
+    assert_eq!(ask(&mut world, conn, "PUT /v1/kv/a?cas=1", "x").1, "false");
+    assert_eq!(ask(&mut world, conn, "GET /v1/kv/b", "").0, 404);
+    assert_eq!(ask(&mut world, conn, "GET /v1/kv/?keys", "").1, r#"["a"]"#);
+    assert_eq!(ask(&mut world, conn, "POST /v1/kv/a", "").0, 405);
+}
+
+#[test]
+fn requests_that_come_together_are_answered_in_order() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let put = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
+    world.bytes(
+        conn,
+        format!("{put}GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n")
+            .as_bytes(),
+    );
+    let all = heard(&mut world, conn);
+    let statuses: Vec<&str> = all.split("HTTP/1.1 ").skip(1).map(|part| &part[..3]).collect();
+    assert_eq!(statuses, ["200", "200", "404"]);
+    assert!(world.net.closed.contains(&conn));
+}
+
+/// No response says that the connection stays, so a client that speaks HTTP/1.0 waits for its end.
+#[test]
+fn a_connection_in_http_1_0_ends_with_the_response() {
+    for header in ["", "Connection: keep-alive\r\n"] {
+        let mut world = world();
+        let conn = connect(&mut world, 1);
+        world.bytes(conn, format!("GET /v1/status/leader HTTP/1.0\r\n{header}\r\n").as_bytes());
+        assert!(heard(&mut world, conn).starts_with("HTTP/1.1 200"));
+        assert!(world.net.closed.contains(&conn), "{header}");
+    }
+}
+
+#[test]
+fn a_query_waits_for_its_own_news_and_for_no_other() {
+    let mut world = world();
+    let [writer, first, second, missing] = [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
+    ask(&mut world, writer, "PUT /v1/kv/a/1", "x");
+    let (_, _, index) = ask(&mut world, first, "GET /v1/kv/a/?recurse", "");
+    for conn in [first, second] {
+        world.bytes(conn, format!("GET /v1/kv/a/?recurse&index={index} HTTP/1.1\r\n\r\n").as_bytes());
+        assert_eq!(heard(&mut world, conn), "");
+    }
+    let (_, _, nothing) = ask(&mut world, missing, "GET /v1/kv/b", "");
+    world.bytes(missing, format!("GET /v1/kv/b?index={nothing} HTTP/1.1\r\n\r\n").as_bytes());
+    assert_eq!(heard(&mut world, missing), "");
+    ask(&mut world, writer, "PUT /v1/kv/c", "x");
+    assert_eq!([first, second, missing].map(|conn| heard(&mut world, conn)), ["", "", ""]);
+    ask(&mut world, writer, "DELETE /v1/kv/a/1", "");
+    for conn in [first, second] {
+        let (status, _, now) = parse(&heard(&mut world, conn));
+        assert!(status == 404 && now > index, "a deletion is news, too");
+    }
+    assert_eq!(heard(&mut world, missing), "");
+    ask(&mut world, writer, "PUT /v1/kv/b", "x");
+    assert_eq!(parse(&heard(&mut world, missing)).0, 200);
+}
+
+#[test]
+fn whoever_waits_for_an_empty_folder_hears_of_those_beside_it() {
+    let mut world = world();
+    let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
+    ask(&mut world, writer, "PUT /v1/kv/config/app/a", "1");
+    for (other, wakes) in [("config/app/a", true), ("config/b", true), ("other", false)] {
+        let (_, _, index) = ask(&mut world, reader, "GET /v1/kv/config/empty/?recurse", "");
+        let ask_again = format!("GET /v1/kv/config/empty/?recurse&index={index}&wait=1s HTTP/1.1\r\n\r\n");
+        world.bytes(reader, ask_again.as_bytes());
+        assert_eq!(heard(&mut world, reader), "");
+        ask(&mut world, writer, &format!("PUT /v1/kv/{other}"), "2");
+        assert_eq!(!heard(&mut world, reader).is_empty(), wakes, "{other}");
+    }
+}
+
+#[test]
+fn whoever_waits_for_a_key_hears_that_it_is_gone() {
+    let mut world = world();
+    let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
+    for path in ["kv/a", "session/info/"] {
+        let (path, end) = match path {
+            "kv/a" => {
+                ask(&mut world, writer, "PUT /v1/kv/a", "x");
+                (path.to_owned(), "DELETE /v1/kv/a".to_owned())
+            }
+            _ => {
+                let (_, made, _) = ask(&mut world, writer, "PUT /v1/session/create", "");
+                let id = made.split('"').nth(3).unwrap();
+                (format!("{path}{id}"), format!("PUT /v1/session/destroy/{id}"))
+            }
+        };
+        let (_, _, index) = ask(&mut world, reader, &format!("GET /v1/{path}"), "");
+        world.bytes(reader, format!("GET /v1/{path}?index={index} HTTP/1.1\r\n\r\n").as_bytes());
+        assert_eq!(heard(&mut world, reader), "");
+        ask(&mut world, writer, &end, "");
+        assert!(parse(&heard(&mut world, reader)).2 > index, "{path}");
+    }
+}
+
+#[test]
+fn a_query_without_news_is_answered_when_its_time_is_over() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let (_, _, index) = ask(&mut world, conn, "GET /v1/catalog/nodes", "");
+    world.bytes(conn, format!("GET /v1/catalog/nodes?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes());
+    world.now.0 += 16 * SECOND - 1;
+    assert_eq!(heard(&mut world, conn), "");
+    world.now.0 += SECOND + 1;
+    assert_eq!(parse(&heard(&mut world, conn)).2, index);
+    assert_eq!(ask(&mut world, conn, "GET /v1/catalog/nodes", "").0, 200, "the connection goes on");
+}
+
+#[test]
+fn a_service_is_registered_on_the_host_that_asks() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let web = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/register", web).1, "");
+    assert_eq!(ask(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
+    let (_, body, _) = ask(&mut world, conn, "GET /v1/health/service/web", "");
+    let found: serde_json::Value = serde_json::from_str(&body).unwrap();
+    assert_eq!((&found[0]["Node"]["Node"], &found[0]["Service"]["Port"]), (&"node-1".into(), &80.into()));
+    assert_eq!(found[0]["Checks"][1]["CheckID"], "service:web");
+    assert_eq!(ask(&mut world, conn, "GET /v1/health/service/web?passing", "").1, "[]");
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/deregister/web", "").0, 200);
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/deregister/web", "").0, 404);
+}
+
+#[test]
+fn sessions_are_made_renewed_and_ended() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let (_, body, _) = ask(&mut world, conn, "PUT /v1/session/create", r#"{"TTL":"15s","LockDelay":"0s"}"#);
+    let id = body[7..43].to_string();
+    assert_eq!(ask(&mut world, conn, &format!("PUT /v1/kv/l?acquire={id}"), "x").1, "true");
+    let (status, renewed, _) = ask(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
+    assert!(status == 200 && renewed.contains(&id) && renewed.contains(r#""TTL":"15s""#), "{renewed}");
+    assert_eq!(ask(&mut world, conn, &format!("PUT /v1/session/destroy/{id}"), "").1, "true");
+    world.now.0 += SECOND; // A renewal waits a moment for others.
+    assert_eq!(ask(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "").0, 404);
+    assert!(!ask(&mut world, conn, "GET /v1/kv/l", "").1.contains("Session"));
+}
+
+#[test]
+fn a_transaction_is_done_as_a_whole() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let run = |world: &mut World, body: &str| ask(world, conn, "PUT /v1/txn", body);
+    let set = r#"{"KV":{"Verb":"set","Key":"a","Value":"eA=="}}"#;
+    assert_eq!(run(&mut world, &format!("[{set}]")).0, 200);
+    let (status, body, _) = run(&mut world, &format!(r#"[{set},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
+    assert_eq!(
+        (status, &body[..]),
+        (409, r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"b\" doesn't exist"}]}"#)
+    );
+    let (status, body, _) = run(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
+    assert!(status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"), "{body}");
+}
+
+#[test]
+fn a_request_waits_until_all_members_know_of_the_catalog() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    world.say(EdgeOut::Standing(alone(0).into()));
+    world.settle();
+    world.bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
+    assert_eq!(heard(&mut world, conn), "");
+    world.say(EdgeOut::Standing(alone(quorate_doors::consul::LEVEL).into()));
+    world.now.0 += SECOND;
+    assert_eq!(parse(&heard(&mut world, conn)).1, "true");
+    world.say(EdgeOut::Standing(alone(0).into()));
+    world.settle();
+    world.bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
+    world.now.0 += 7 * SECOND;
+    assert!(parse(&heard(&mut world, conn)).1.ends_with("upgrade all of them"));
+}
+
+#[test]
+fn without_a_leader_a_request_waits_and_is_then_refused() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    world.say(EdgeOut::Serving(false));
+    world.settle();
+    world.bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
+    assert_eq!(heard(&mut world, conn), "");
+    world.now.0 += 7 * SECOND;
+    let (status, body, _) = parse(&heard(&mut world, conn));
+    assert_eq!((status, &body[..]), (500, "No cluster leader"));
+    world.bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");
+    world.say(EdgeOut::Serving(true));
+    assert_eq!(parse(&heard(&mut world, conn)).1, "true");
+}

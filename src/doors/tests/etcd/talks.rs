@@ -1,0 +1,220 @@
+//! What clients say, and what they are told.
+
+use quorate_base::Nanos;
+use quorate_wire::client::Heard;
+use quorate_wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
+
+use super::{Client, World, world};
+
+pub const PUT: &str = "/etcdserverpb.KV/Put";
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
+
+fn message(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = Vec::new();
+    write(&mut out);
+    out
+}
+
+pub fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
+    message(|out| {
+        put_bytes(out, 1, key);
+        put_bytes(out, 2, value);
+    })
+}
+
+fn revision(response: &[u8]) -> u64 {
+    number_in(within(response, 1), 3)
+}
+
+#[test]
+fn what_is_put_is_found_and_watched() {
+    let mut w = world();
+    let (mut one, mut other) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
+    let mut out = Vec::new();
+    let stream = other.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    let create = message(|out| put_message(out, 1, |out| put_bytes(out, 1, b"k")));
+    other.grpc.say(&mut out, stream, &create, false);
+    let [Heard::Message(_, created)] = &other.tell(&mut w, &out)[..] else { panic!("no watch") };
+    assert_eq!((number_in(created, 3), revision(created)), (1, 1));
+
+    let (response, code, _) = one.call(&mut w, PUT, &put(b"k", b"v"));
+    assert_eq!((code, revision(&response)), (0, 2));
+    let (response, code, _) = one.call(&mut w, RANGE, &put(b"k", b""));
+    assert_eq!((code, number_in(&response, 4), within(within(&response, 2), 5)), (0, 1, &b"v"[..]));
+
+    let [Heard::Message(_, told)] = &other.tell(&mut w, &[])[..] else { panic!("not told") };
+    let event = within(told, 11);
+    assert_eq!((revision(told), within(within(event, 2), 1)), (2, &b"k"[..]));
+}
+
+/// Past what one answer of the realm holds it comes from a picture of the keys, and is one response all the same.
+#[test]
+fn a_long_range_is_one_response_of_one_revision() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    for n in 0..300 {
+        let (_, code, _) = client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 20_000]));
+        assert_eq!(code, 0);
+    }
+    let all = message(|out| {
+        put_bytes(out, 1, b"k");
+        put_bytes(out, 2, b"l");
+    });
+    let (response, code, text) = client.call(&mut w, RANGE, &all);
+    let keys = fields(&response).filter(|(number, _)| *number == 2).map(|(_, kv)| within(kv.bytes(), 1));
+    assert_eq!((code, text.as_str(), revision(&response), number_in(&response, 4)), (0, "", 301, 300));
+    assert!(keys.eq((0..300).map(|n| format!("k{n:03}").into_bytes()).collect::<Vec<_>>()), "in order, once");
+}
+
+/// Whoever asked for lists and read none kept a core busy: what waited for its reader was gone through again and again.
+#[test]
+fn lists_that_nobody_reads_are_left_alone() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    for n in 0..300 {
+        client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 4_000]));
+    }
+    let (all, mut out) = (put(b"k", b"l"), Vec::new());
+    for _ in 0..20 {
+        client.grpc.call(&mut out, RANGE, &all);
+    }
+    w.net.stuck.push(client.conn);
+    w.bytes(client.conn, &out);
+    for _ in 0..1_000 {
+        w.settle();
+        w.now.0 += 1_000;
+    }
+    let turn = w.edge.turn(w.now, &mut w.net);
+    assert!(!turn.again && turn.deadline > w.now.plus(Nanos::from_millis(10)), "{turn:?} at {:?}", w.now);
+    w.net.stuck.clear();
+    let heard: Vec<Heard> = (0..50).flat_map(|_| client.tell(&mut w, &[])).collect();
+    let answered = heard.iter().filter(|heard| matches!(heard, Heard::Ended(_, 0, _))).count();
+    assert_eq!(answered, 20, "it reads, and is answered");
+}
+
+/// Lists that waited for their readers held all pages that were written meanwhile in memory.
+#[test]
+fn a_list_whose_reader_stands_still_keeps_no_picture() {
+    for compacts in [false, true] {
+        let mut w = world();
+        let (mut client, mut other) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
+        let fill = |w: &mut World, other: &mut Client, byte: u8| {
+            for n in 0..100 {
+                other.call(w, PUT, &put(format!("k{n:03}").as_bytes(), &[byte; 20_000]));
+            }
+        };
+        fill(&mut w, &mut other, 7);
+        let mut out = Vec::new();
+        client.grpc.call(&mut out, RANGE, &put(b"k", b"l"));
+        w.net.stuck.push(client.conn);
+        w.bytes(client.conn, &out);
+        for _ in 0..300 {
+            w.settle();
+            w.now.0 += 10_000_000;
+        }
+        fill(&mut w, &mut other, 8);
+        if compacts {
+            other.call(&mut w, "/etcdserverpb.KV/Compact", &message(|out| put_number(out, 1, 201)));
+        }
+        w.net.stuck.clear();
+        let heard: Vec<Heard> = (0..300).flat_map(|_| client.tell(&mut w, &[])).collect();
+        match &heard[..] {
+            [Heard::Message(_, response), Heard::Ended(_, 0, _)] if !compacts => {
+                let values = fields(response).filter(|(number, _)| *number == 2);
+                let values: Vec<u8> = values.map(|(_, kv)| within(kv.bytes(), 5)[0]).collect();
+                assert_eq!((values, revision(response)), (vec![7; 100], 101), "as they were");
+            }
+            // Had it a picture still, it could go on.
+            [Heard::Ended(_, 11, why)] if compacts => assert!(why.contains("compacted"), "{why}"),
+            other => panic!("{compacts}: {} things heard, {:?}", other.len(), other.last()),
+        }
+    }
+}
+
+#[test]
+fn a_lease_is_granted_renewed_and_revoked() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    let grant = message(|out| {
+        put_number(out, 1, 60);
+        put_number(out, 2, 9);
+    });
+    let (granted, code, _) = client.call(&mut w, "/etcdserverpb.Lease/LeaseGrant", &grant);
+    assert_eq!((code, number_in(&granted, 2), number_in(&granted, 3)), (0, 9, 60));
+    let mut out = Vec::new();
+    let stream = client.grpc.begin(&mut out, "/etcdserverpb.Lease/LeaseKeepAlive");
+    for lease in [9, 8] {
+        client.grpc.say(&mut out, stream, &message(|out| put_number(out, 1, lease)), false);
+    }
+    let heard = client.tell(&mut w, &out);
+    let ttls = heard.iter().map(|heard| match heard {
+        Heard::Message(_, renewed) => (number_in(renewed, 2), number_in(renewed, 3)),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(ttls.collect::<Vec<_>>(), [(9, 60), (8, 0)], "the second was never there");
+    let lease = message(|out| put_number(out, 1, 9));
+    assert_eq!(client.call(&mut w, "/etcdserverpb.Lease/LeaseRevoke", &lease).1, 0);
+    let (_, code, text) = client.call(&mut w, "/etcdserverpb.Lease/LeaseRevoke", &lease);
+    assert_eq!((code, text.as_str()), (5, "etcdserver: requested lease not found"));
+}
+
+/// python-etcd3 renews so; etcd answers all that was asked, and ends the call then.
+#[test]
+fn who_says_no_more_is_answered_all_the_same() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    let mut out = Vec::new();
+    let stream = client.grpc.begin(&mut out, "/etcdserverpb.Lease/LeaseKeepAlive");
+    client.grpc.say(&mut out, stream, &message(|out| put_number(out, 1, 8)), false);
+    client.grpc.say(&mut out, stream, &message(|out| put_number(out, 1, 9)), true);
+    let heard = client.tell(&mut w, &out);
+    let [Heard::Message(..), Heard::Message(..), Heard::Ended(_, 0, _)] = &heard[..] else {
+        panic!("{heard:?}")
+    };
+
+    out.clear();
+    let stream = client.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    client.grpc.say(
+        &mut out,
+        stream,
+        &message(|out| put_message(out, 1, |out| put_bytes(out, 1, b"k"))),
+        true,
+    );
+    assert!(matches!(client.tell(&mut w, &out)[..], [Heard::Message(..)]), "it is created");
+    let mut other = Client::new(&mut w, 1);
+    assert_eq!(other.call(&mut w, PUT, &put(b"k", b"v")).1, 0);
+    assert!(matches!(client.tell(&mut w, &[])[..], [Heard::Message(..)]), "it goes on");
+}
+
+/// Clients compare these texts.
+#[test]
+fn refusals_are_etcds() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    let kept = message(|out| {
+        put_bytes(out, 1, b"k");
+        put_bytes(out, 2, b"v");
+        put_number(out, 5, 1);
+    });
+    for (path, message, code, text) in [
+        (PUT, vec![], 3, "etcdserver: key is not provided"),
+        (PUT, kept, 3, "etcdserver: value is provided"),
+        (PUT, put(b"k", &vec![0; 3 << 19]), 3, "etcdserver: request is too large"),
+        (
+            RANGE,
+            [put(b"k", b""), vec![4 << 3, 99]].concat(),
+            11,
+            "etcdserver: mvcc: required revision is a future revision",
+        ),
+        (
+            RANGE,
+            vec![1 << 3 | 2, 200],
+            13,
+            "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data",
+        ),
+        ("/etcdserverpb.KV/Nothing", vec![], 12, "unknown method Nothing for service etcdserverpb.KV"),
+    ] {
+        let (_, got, said) = client.call(&mut w, path, &message);
+        assert_eq!((got, said.as_str()), (code, text), "{path}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Who clients are, once that matters: by certificate, and by tokens that others can make.
+
+use std::sync::Arc;
+
+use quorate_doors::etcd::CALLS;
+use quorate_doors::etcd::{Config, Jwt, TokenOptions};
+use quorate_wire::client::Heard;
+use quorate_wire::hpack;
+use quorate_wire::http2::{frame, put_head};
+use quorate_wire::protobuf::{put_bytes, put_message, put_number, within};
+
+use super::{Client, planned, world};
+use crate::world::World;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const DENIED: (u8, &str) = (7, "etcdserver: permission denied");
+
+/// Ann may write keys that begin with `a`; nobody may anything without a name.
+pub(super) fn turn_on(w: &mut World) {
+    let mut root = Client::new(w, 90);
+    let mut tell = |method: &str, write: &dyn Fn(&mut Vec<u8>)| {
+        let mut message = Vec::new();
+        write(&mut message);
+        let path = format!("/etcdserverpb.Auth/{method}");
+        let (_, code, text) = root.call(w, &path, &message);
+        assert_eq!(code, 0, "{method}: {text}");
+    };
+    let named = |name: &'static [u8], more: &'static [u8]| {
+        move |out: &mut Vec<u8>| {
+            put_bytes(out, 1, name);
+            put_bytes(out, 2, more);
+        }
+    };
+    for name in [&b"root"[..], b"ann"] {
+        tell("UserAdd", &|out| {
+            put_bytes(out, 1, name);
+            put_message(out, 3, |out| put_number(out, 1, 1));
+        });
+    }
+    tell("UserGrantRole", &named(b"root", b"root"));
+    tell("RoleAdd", &named(b"writer", b""));
+    tell("RoleGrantPermission", &|out| {
+        put_bytes(out, 1, b"writer");
+        put_message(out, 2, |out| {
+            put_number(out, 1, 2);
+            put_bytes(out, 2, b"a");
+            put_bytes(out, 3, b"b");
+        });
+    });
+    tell("UserGrantRole", &named(b"ann", b"writer"));
+    tell("AuthEnable", &|_| {});
+}
+
+fn put(w: &mut World, client: &mut Client, key: &[u8]) -> (u8, String) {
+    let mut message = Vec::new();
+    put_bytes(&mut message, 1, key);
+    let (_, code, text) = client.call(w, PUT, &message);
+    (code, text)
+}
+
+#[test]
+fn a_certificate_names_its_user() {
+    let mut w = world();
+    let mut ann = Client::named(&mut w, 0, Some("CN=ann,O=acme"));
+    assert_eq!(put(&mut w, &mut ann, b"b").0, 0, "nobody is asked for a name yet");
+    turn_on(&mut w);
+    assert_eq!(put(&mut w, &mut ann, b"a").0, 3, "she was nobody; that is asked again now");
+    let (mut eve, mut nobody) = (Client::named(&mut w, 1, Some("CN=eve")), Client::new(&mut w, 2));
+    assert_eq!(put(&mut w, &mut ann, b"a"), (0, String::new()));
+    assert_eq!(put(&mut w, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
+    assert_eq!(put(&mut w, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
+    assert_eq!(put(&mut w, &mut nobody, b"a"), (3, "etcdserver: user name is empty".into()));
+    assert_eq!(eve.call(&mut w, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "that is for everybody");
+
+    let gateway = w.connect_as(3, CALLS, Some("CN=ann"));
+    w.bytes(gateway, b"POST /v3/kv/put HTTP/1.1\r\ncontent-length: 14\r\n\r\n{\"key\":\"YQ==\"}");
+    w.settle();
+    let said = String::from_utf8(w.take_bytes(gateway)).unwrap();
+    assert!(said.starts_with("HTTP/1.1 400") && said.contains("CommonName of client"), "{said}");
+}
+
+/// As etcd has it: who may not read all keys of all leases is shown none.
+#[test]
+fn leases_are_listed_for_who_may_read_their_keys() {
+    const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
+    let mut w = world();
+    turn_on(&mut w);
+    let (mut root, mut ann) =
+        (Client::named(&mut w, 0, Some("CN=root")), Client::named(&mut w, 1, Some("CN=ann")));
+    for (lease, key) in [(7, &b"a"[..]), (8, b"b")] {
+        let mut grant = Vec::new();
+        put_number(&mut grant, 1, 60);
+        put_number(&mut grant, 2, lease);
+        assert_eq!(root.call(&mut w, "/etcdserverpb.Lease/LeaseGrant", &grant).1, 0);
+        let mut put = Vec::new();
+        put_bytes(&mut put, 1, key);
+        put_number(&mut put, 3, lease);
+        assert_eq!(root.call(&mut w, PUT, &put).1, 0);
+        let (found, code, text) = ann.call(&mut w, LEASES, b"");
+        match lease {
+            7 => assert_eq!((code, quorate_wire::protobuf::number_in(within(&found, 2), 1)), (0, 7)),
+            _ => assert_eq!((code, text.as_str()), DENIED),
+        }
+        assert_eq!(root.call(&mut w, LEASES, b"").1, 0);
+    }
+    let mut nobody = Client::new(&mut w, 2);
+    assert_eq!(nobody.call(&mut w, LEASES, b"").1, 3);
+}
+
+/// A put with a token.
+fn put_as(w: &mut World, client: &mut Client, token: &[u8]) -> (u8, String) {
+    let mut out = Vec::new();
+    let stream = client.grpc.begin(&mut out, PUT);
+    // The token comes in a frame of its own, between the request's headers and their end.
+    out[4] &= !frame::END_HEADERS;
+    let mut block = Vec::new();
+    hpack::put(&mut block, (0, b"token"), token);
+    put_head(&mut out, block.len(), frame::CONTINUATION, frame::END_HEADERS, stream);
+    out.extend_from_slice(&block);
+    client.grpc.say(&mut out, stream, b"\x0a\x01a", true);
+    match client.tell(w, &out).pop() {
+        Some(Heard::Ended(_, code, text)) => (code, text),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_signed_token_is_good_until_rights_change_or_it_ends() {
+    let options = TokenOptions::parse("jwt,sign-method=HS256,priv-key=f").unwrap().unwrap();
+    let signs = |secret: &[u8]| Arc::new(Jwt::new(&options, None, Some(secret), || 1_000).unwrap());
+    let mut w = planned(Config { jwt: Some(signs(b"secret")), ..Config::default() });
+    turn_on(&mut w);
+    let mut client = Client::new(&mut w, 0);
+    let (status, ..) = client.call(&mut w, "/etcdserverpb.Auth/AuthStatus", b"");
+    let revision = quorate_wire::protobuf::number_in(&status, 3);
+    assert!(within(&status, 1).len() > 1 && revision > 1);
+    let token = |secret: &[u8], revision| signs(secret).sign("ann", revision).unwrap();
+    assert_eq!(put_as(&mut w, &mut client, &token(b"secret", revision)), (0, String::new()));
+    let old = put_as(&mut w, &mut client, &token(b"secret", revision - 1));
+    assert_eq!(old, (3, "etcdserver: revision of auth store is old".into()));
+    let forged = put_as(&mut w, &mut client, &token(b"guess", revision));
+    assert_eq!(forged, (16, "etcdserver: invalid auth token".into()));
+}

@@ -1,0 +1,154 @@
+//! The API as a client sees it: real sessions before the real realm.
+
+use quorate_base::ConnId;
+use quorate_doors::etcd::CALLS;
+use quorate_doors::etcd::Config;
+
+use crate::etcd::planned;
+use crate::world::World;
+
+fn world() -> World {
+    planned(Config { has_v2: true, ..Config::default() })
+}
+
+/// The status, the headers that are this API's own but for its cluster's, and the body.
+fn ask(w: &mut World, conn: ConnId, line: &str, body: &str) -> (u16, String, String) {
+    let request = format!("{line} HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    w.bytes(conn, request.as_bytes());
+    heard(w, conn)
+}
+
+fn heard(w: &mut World, conn: ConnId) -> (u16, String, String) {
+    w.settle();
+    let said = String::from_utf8(w.take_bytes(conn)).unwrap();
+    let (head, body) =
+        said.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP")).unwrap_or(("", &said));
+    let index = head.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: ")).unwrap_or_default();
+    (head.get(9..12).map_or(0, |status| status.parse().unwrap()), index.into(), body.trim_end().into())
+}
+
+#[test]
+fn keys_are_written_listed_and_compared() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    for (line, body, status, index, text) in [
+        (
+            "GET /v2/keys/a",
+            "",
+            404,
+            "0",
+            r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#,
+        ),
+        (
+            "PUT /v2/keys/a/b%20c?ttl=",
+            "value=x%2By+z",
+            201,
+            "1",
+            r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","value":"x+y z"}}"#,
+        ),
+        (
+            "POST /v2/keys/a",
+            "value=1",
+            201,
+            "2",
+            r#"{"action":"create","node":{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}}"#,
+        ),
+        (
+            "PUT /v2/keys/a/b%20c?prevValue=n&noValueOnSuccess=true",
+            "value=y",
+            412,
+            "2",
+            r#"{"cause":"[n != x+y z]","errorCode":101,"index":2,"message":"Compare failed"}"#,
+        ),
+        (
+            "PUT /v2/keys/a/b%20c?prevIndex=1&noValueOnSuccess=true",
+            "value=y",
+            200,
+            "3",
+            r#"{"action":"compareAndSwap"}"#,
+        ),
+        (
+            "GET /v2/keys/?recursive=true&quorum=true",
+            "",
+            200,
+            "3",
+            r#"{"action":"get","node":{"dir":true,"nodes":[{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"},{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}]}]}}"#,
+        ),
+        (
+            "DELETE /v2/keys/a",
+            "",
+            403,
+            "3",
+            r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#,
+        ),
+        (
+            "DELETE /v2/keys/?recursive=true",
+            "",
+            400,
+            "3",
+            r#"{"cause":"/","errorCode":107,"index":3,"message":"Root is read only"}"#,
+        ),
+        (
+            "PUT /v2/keys/a?ttl=x",
+            "",
+            400,
+            "0",
+            r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"message":"The given TTL in POST form is not a number"}"#,
+        ),
+        (
+            "GET /v2/keys/%4",
+            "",
+            400,
+            "0",
+            r#"{"cause":"invalid URL escape \"%4\"","errorCode":210,"index":0,"message":"Invalid POST form"}"#,
+        ),
+        ("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed"),
+        ("GET /v2/nothing", "", 404, "", "404 page not found"),
+    ] {
+        assert_eq!(ask(&mut w, conn, line, body), (status, index.into(), text.into()), "{line}");
+    }
+    let range = ask(&mut w, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
+    assert!(
+        range.contains(r#""revision":"1""#) && !range.contains("kvs"),
+        "nothing of it shows in v3: {range}"
+    );
+}
+
+#[test]
+fn who_waits_hears_of_what_comes_next() {
+    let mut w = world();
+    let [writer, one, all, past] = [0, 1, 2, 3].map(|slot| w.connect_to(slot, CALLS));
+    assert_eq!(ask(&mut w, one, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
+    assert_eq!(ask(&mut w, all, "GET /v2/keys/d?wait=true&recursive=true&stream=true", "").0, 200);
+    for key in ["d/_hidden", "d/b", "d/a", "d/c"] {
+        assert_eq!(ask(&mut w, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
+    }
+    let told = heard(&mut w, one).2;
+    assert!(told.contains(r#""key":"/d/a""#) && told.ends_with("\r\n0"), "one event, and the end: {told}");
+    let told = heard(&mut w, all).2;
+    let keys: Vec<_> = told.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
+    assert_eq!(keys, ["b", "a", "c"], "{told}");
+    assert!(ask(&mut w, past, "GET /v2/keys/d?wait=true&recursive=true&waitIndex=3", "").2.contains("/d/a"));
+    // Whoever is gone waits no more; the other two are answered.
+    assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
+    w.end(all);
+    assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#));
+}
+
+#[test]
+fn a_node_says_how_long_it_has_left() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    assert!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
+    assert!(ask(&mut w, conn, "GET /v2/keys/", "").2.contains(r#""ttl":7"#));
+    assert!(
+        ask(&mut w, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true").2.contains(r#""value":"v""#)
+    );
+}
+
+#[test]
+fn who_did_not_ask_for_it_has_no_such_api() {
+    let mut w = planned(Config::default());
+    let conn = w.connect_to(0, CALLS);
+    assert_eq!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v"), (404, "".into(), "404 page not found".into()));
+}

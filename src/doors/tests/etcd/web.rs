@@ -1,0 +1,220 @@
+//! HTTP on gRPC's port, in both versions.
+
+use quorate_base::ConnId;
+use quorate_doors::etcd::CALLS;
+use quorate_wire::hpack;
+use quorate_wire::http2::{frame, put_head, take_frame};
+
+use super::{Client, watches, world};
+use crate::world::World;
+
+fn ask(w: &mut World, conn: ConnId, bytes: &[u8]) -> String {
+    w.bytes(conn, bytes);
+    w.settle();
+    String::from_utf8_lossy(&w.take_bytes(conn)).into_owned()
+}
+
+fn post(path: &str, body: &str) -> Vec<u8> {
+    format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
+}
+
+#[test]
+fn the_same_keys_answer_as_json() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    let put = ask(&mut w, conn, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
+    assert!(put.starts_with("HTTP/1.1 200") && put.contains(r#""revision":"2""#), "{put}");
+    let found = ask(&mut w, conn, &post("/v3/kv/range", r#"{"key":"aw==","sort_order":"SOME"}"#));
+    assert!(found.contains(r#""value":"dg==""#) && found.contains(r#""count":"1""#), "{found}");
+    assert!(ask(&mut w, conn, &post("/v3/kv/range", r#"{"key":"#)).starts_with("HTTP/1.1 400"));
+    let renewed = ask(&mut w, conn, &post("/v3/lease/keepalive", r#"{"ID":"7"}{"ID":"8"}"#));
+    assert!(renewed.matches("result").count() == 2 && renewed.ends_with("\r\n0\r\n\r\n"), "{renewed}");
+    let chunked = b"POST /v3/kv/range HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw==\"\r\n1\r\n}\r\n0\r\n\r\n";
+    for end in [60, 70, 85] {
+        assert_eq!(ask(&mut w, conn, &chunked[..end]), "");
+        let found = ask(&mut w, conn, &chunked[end..]);
+        assert!(found.contains(r#""value":"dg==""#), "cut at {end}: {found}");
+    }
+}
+
+/// As etcd has them.
+#[test]
+fn what_is_not_there_is_told_in_the_words_of_who_would_have_it() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    for (line, status, text) in [
+        ("POST /v3/nothing", "404 Not Found", r#"{"code":5,"message":"Not Found"}"#),
+        ("GET /v3/kv/range", "501 Not Implemented", r#"{"code":12,"message":"Method Not Allowed"}"#),
+        ("GET /readyz/nothing", "404 Not Found", "404 page not found\n"),
+        ("GET /readyz/linearizable_read?verbose", "200 OK", "[+]linearizable_read ok\nok\n"),
+        ("POST /readyz", "405 Method Not Allowed", "Method Not Allowed\n"),
+        ("GET /health?serializable=true", "200 OK", r#"{"health":"true","reason":""}"#),
+        ("HEAD /health", "405 Method Not Allowed", "\r\n\r\n"),
+        ("OPTIONS /anything", "200 OK", "\r\n\r\n"),
+    ] {
+        let said = ask(&mut w, conn, format!("{line} HTTP/1.1\r\n\r\n").as_bytes());
+        assert!(
+            said.starts_with(&format!("HTTP/1.1 {status}\r\n")) && said.ends_with(text),
+            "{line}: {said}"
+        );
+    }
+}
+
+#[test]
+fn a_body_of_doubtful_length_ends_the_connection() {
+    for headers in [
+        "content-length: +2",
+        "content-length: 2\r\ncontent-length: 2",
+        "content-length: 2\r\ntransfer-encoding: chunked",
+        "transfer-encoding: gzip",
+        "transfer-encoding: chunked\r\ntransfer-encoding: identity",
+    ] {
+        let mut w = world();
+        let conn = w.connect_to(0, CALLS);
+        let said =
+            ask(&mut w, conn, format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{{}}").as_bytes());
+        assert!(said.starts_with("HTTP/1.1 400") && w.net.closed.contains(&conn), "{headers}: {said}");
+        assert!(said.contains("\r\nConnection: close\r\n"), "{said}");
+    }
+}
+
+/// Its client reads until the connection ends, unless both have agreed to keep it.
+#[test]
+fn a_connection_in_http_1_0_ends_with_the_response() {
+    for (header, is_kept) in [("", false), ("Connection: keep-alive\r\n", true)] {
+        let mut w = world();
+        let conn = w.connect_to(0, CALLS);
+        let said = ask(&mut w, conn, format!("GET /version HTTP/1.0\r\n{header}\r\n").as_bytes());
+        assert!(said.starts_with("HTTP/1.1 200"), "{said}");
+        assert_eq!(
+            (said.contains("Connection: keep-alive"), !w.net.closed.contains(&conn)),
+            (is_kept, is_kept)
+        );
+    }
+    // It knows no chunks.
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    let body = r#"{"ID":"7"}"#;
+    let renew = format!(
+        "POST /v3/lease/keepalive HTTP/1.0\r\nConnection: keep-alive\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let said = ask(&mut w, conn, renew.as_bytes());
+    assert!(!said.contains("chunked") && said.trim_end().ends_with("}}"), "{said}");
+    assert!(w.net.closed.contains(&conn));
+}
+
+/// A client's frame, masked with nothing.
+fn text(body: &str) -> Vec<u8> {
+    [&[0x81, 0x80 | body.len() as u8, 0, 0, 0, 0], body.as_bytes()].concat()
+}
+
+#[test]
+fn a_browser_watches_by_websocket() {
+    let mut w = world();
+    let (conn, other) = (w.connect_to(0, CALLS), w.connect_to(1, CALLS));
+    let upgrade = "GET /v3/watch HTTP/1.1\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
+                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
+    let agreed = ask(&mut w, conn, upgrade.as_bytes());
+    assert!(
+        agreed.starts_with("HTTP/1.1 101") && agreed.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
+        "{agreed}"
+    );
+    let created = ask(&mut w, conn, &text(r#"{"create_request":{"key":"aw=="}}"#));
+    assert!(created.contains(r#"{"result":{"created":true"#) && created.ends_with('}'), "{created}");
+    ask(&mut w, other, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
+    assert!(ask(&mut w, conn, b"").contains(r#""value":"dg==""#));
+    assert_eq!(watches(&mut w), 1);
+    ask(&mut w, conn, &[0x88, 0x80, 0, 0, 0, 0]);
+    assert!(watches(&mut w) == 0 && w.net.closed.contains(&conn));
+}
+
+/// curl and Prometheus choose HTTP/2 wherever TLS offers it.
+#[test]
+fn probes_and_the_gateway_answer_in_http_2() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    assert_eq!(client.call(&mut w, "/etcdserverpb.KV/Range", b"\x0a\x01k").1, 0, "gRPC has the first stream");
+    let mut ask = |verb: &[u8], path: &str, body: &[u8], stream: u32| {
+        let (mut out, mut block) = (Vec::new(), Vec::new());
+        hpack::put(&mut block, (2, b":method"), verb);
+        hpack::put(&mut block, (4, b":path"), path.as_bytes());
+        let flags = frame::END_HEADERS | (u8::from(body.is_empty()) * frame::END_STREAM);
+        put_head(&mut out, block.len(), frame::HEADERS, flags, stream);
+        out.extend_from_slice(&block);
+        if !body.is_empty() {
+            put_head(&mut out, body.len(), frame::DATA, frame::END_STREAM, stream);
+            out.extend_from_slice(body);
+        }
+        w.bytes(client.conn, &out);
+        w.settle();
+        let bytes = w.take_bytes(client.conn);
+        let (mut rest, mut text, mut has_ended) = (&bytes[..], Vec::new(), false);
+        while let Some(found) = take_frame(rest).unwrap() {
+            rest = &rest[frame::HEAD + found.body.len()..];
+            assert_eq!(found.stream, stream);
+            if found.kind == frame::DATA {
+                text.extend_from_slice(found.body);
+            }
+            has_ended |= found.flags & frame::END_STREAM != 0;
+        }
+        assert!(has_ended, "{path} is never answered");
+        String::from_utf8(text).unwrap()
+    };
+    assert_eq!(ask(b"GET", "/readyz", b"", 3), "ok\n");
+    assert!(ask(b"POST", "/v3/kv/put", br#"{"key":"aw=="}"#, 5).contains(r#""revision":"2""#));
+    assert!(ask(b"POST", "/v3/lease/keepalive", br#"{"ID":"7"}"#, 7).ends_with("}}\n"));
+}
+
+/// Active streams are what started less what ended: each must end once, however it does.
+#[test]
+fn calls_are_counted_under_etcds_names() {
+    let mut w = world();
+    let (mut client, scraper) = (Client::new(&mut w, 0), w.connect_to(1, CALLS));
+    let mut out = Vec::new();
+    let watch = client.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    client.grpc.say(&mut out, watch, b"\x0a\x03\x0a\x01k", false);
+    client.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    client.tell(&mut w, &out);
+    assert_eq!(client.call(&mut w, "/etcdserverpb.KV/Put", b"\x0a\x01k").1, 0);
+    assert_eq!(client.call(&mut w, "/etcdserverpb.KV/Put", b"").1, 3);
+    let mut page = || {
+        assert_eq!(ask(&mut w, scraper, b"GET /metrics HTTP/1.1\r\n\r\n"), "");
+        w.passwords.work();
+        let page = ask(&mut w, scraper, b"");
+        w.end(client.conn);
+        page
+    };
+    let (before, after) = (page(), page());
+    for (page, line) in [
+        (&before, "etcd_server_has_leader 0"),
+        (&before, "etcd_mvcc_db_total_size_in_bytes "),
+        (&before, "etcd_debugging_mvcc_current_revision 2"),
+        (&before, "etcd_debugging_mvcc_watcher_total 1"),
+        (
+            &before,
+            "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 2",
+        ),
+        (
+            &before,
+            "{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1",
+        ),
+        (
+            &before,
+            "{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1",
+        ),
+        (
+            &before,
+            "{grpc_code=\"Canceled\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 0",
+        ),
+        (
+            &after,
+            "{grpc_code=\"Canceled\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 2",
+        ),
+    ] {
+        assert!(
+            page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")),
+            "{line}: {page}"
+        );
+    }
+}

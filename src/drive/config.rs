@@ -1,0 +1,367 @@
+//! The configuration: `Args` as given in a file or as flags, and `Config` after all checks. This module reads no files.
+
+mod certificates;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+pub use certificates::{ByHost, Clients};
+use clap::Args as _;
+use quorate_base::keys;
+use quorate_base::keys::bad;
+pub use quorate_base::keys::{BadConfig, Listen, Size};
+use quorate_base::ports::Listener;
+use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Right, Rights};
+use quorate_doors::{self as doors, NodeKeys, Tls, listener};
+use quorate_journal::{BATCH_HEAD, BATCH_MAX};
+use quorate_pipeline::layout::{self, Loop, Pin};
+use quorate_state::ENVELOPE;
+use quorate_tls as tls;
+
+/// What runs the loops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Runtime {
+    /// An event loop on io_uring.
+    Ring,
+    /// The same event loop on epoll and threads, for where io_uring is forbidden.
+    Poll,
+    /// A glommio executor, in builds with the Cargo feature `glommio`.
+    Glommio,
+}
+
+pub(crate) const NO_GLOMMIO: &str =
+    "this build has no glommio; choose `ring`, or build with `--features glommio`";
+
+keys! {
+    /// Every key of the file is also a flag, and a flag wins. If neither is given, the default in the key's help applies.
+    pub struct Args {
+        /// This node's id, 1 to 255, unique in the cluster.
+        pub node: u8,
+        /// Directory of the log and the snapshots [default: ./quorate-data]
+        pub data: PathBuf,
+        /// Space that the data directory may take, log and snapshots together, such as 20G; writes that add data are refused
+        /// before a majority would need more [default: the space of its file system]
+        pub disk: Size,
+        /// The cluster's name: 32 hexadecimal digits, drawn at random once and the same on every node. A cluster of one node
+        /// draws its own.
+        pub cluster: String,
+        /// The founding members with their peer addresses, this node among them, as ID=ADDR:PORT or ID=HOST:PORT [default:
+        /// this node alone]
+        #[arg(value_delimiter = ',')]
+        pub members: Vec<String>,
+        /// Where this node listens for peers [default: this node's address in `members`]
+        pub peer: SocketAddr,
+        /// File with the cluster's secret, by which members authenticate each other where their links do not use TLS: 16 bytes or
+        /// more, the same on every node (`openssl rand -hex 32`). It is never sent.
+        pub peer_secret: PathBuf,
+        /// Also accept members that do not prove the secret: for the time in which it is given to one node after the other.
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub peer_secret_optional: bool,
+        /// Where the admin door listens [default: 127.0.0.1:7470]
+        pub admin: SocketAddr,
+        /// Who may see status, metrics and connections at the admin door: a certificate's subject, as `openssl x509 -noout
+        /// -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default of the three: on
+        /// loopback all clients may do everything; elsewhere they have only /healthz and /readyz]
+        #[arg(value_name = "SUBJECT")]
+        pub may_see: Vec<String>,
+        /// Who may change members and transfer leadership. This includes the right to see.
+        #[arg(value_name = "SUBJECT")]
+        pub may_operate: Vec<String>,
+        /// Who may read all data in snapshots and on the dashboard, whatever permissions it has. This includes the right to see.
+        #[arg(value_name = "SUBJECT")]
+        pub may_read_all: Vec<String>,
+        /// Whether the dashboard has buttons that change the cluster, for those who have the right [default: only if rights are
+        /// configured, or clients must show a certificate]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub admin_write: bool,
+        /// PEM file of this node's certificate, followed by intermediates. With it the native and admin doors and the links
+        /// between peers use TLS. Peers look for the name node-ID.quorate in it.
+        pub tls_cert: PathBuf,
+        /// PEM file of its private key.
+        pub tls_key: PathBuf,
+        /// PEM file of the authorities that are trusted to issue certificates of clients and peers.
+        pub tls_ca: PathBuf,
+        /// File of revocation lists, in PEM or DER: clients and peers with a revoked certificate are refused. This file and the
+        /// three before it are read again when they change, and on HUP.
+        pub tls_crl: PathBuf,
+        /// Whether a client must show a certificate [default: required]
+        pub tls_clients: Clients,
+        /// Allow doors and peers off loopback without TLS: all clients that reach a port may then read and write.
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub plaintext: bool,
+        /// Cores to use [default: all of the machine]
+        pub cores: usize,
+        /// Whether loops are pinned to cores [default: auto, if each loop has its own core]
+        pub pin: Pin,
+        /// What runs the loops [default: ring, or poll where io_uring is forbidden]
+        pub runtime: Runtime,
+        /// Whether the leader compacts the native realm's history when it nears its budget [default: true]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub kv_compacts: bool,
+        /// Client connections per loop [default: as many as the limit of open files allows, up to 50000]
+        pub connections: usize,
+        /// Milliseconds between a leader's heartbeats [default: 100]
+        pub heartbeat_ms: u64,
+        /// Milliseconds without a leader until an election [default: 900]
+        pub patience_ms: u64,
+        /// Serve linearizable reads by the leader's clock, without asking the other members. This requires that no node's clock
+        /// runs a third faster than another's, or stops. After a leader's death the others wait until its lease is over. Switch
+        /// it off on a node only after it has been stopped for one patience [default: no]
+        pub lease_reads: bool,
+        /// The log level: error, warn, info, debug or trace [default: info]
+        pub log: String,
+    }
+    with doors: doors::Args
+}
+
+/// The checked and complete configuration.
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub node: NodeId,
+    pub data: PathBuf,
+    /// Bytes that the data directory may take; `None`: the space of its file system.
+    pub disk: Option<u64>,
+    pub cluster: Option<ClusterId>,
+    /// With their peer addresses: host name or IP address, and port.
+    pub members: Vec<(NodeId, String)>,
+    /// Those of them that have no vote.
+    pub learners: Vec<NodeId>,
+    pub listen: Vec<(Listener, SocketAddr)>,
+    /// Addresses of doors that are on only by default, of these and the admin door. If such a port is taken, the node starts
+    /// without that door.
+    pub unasked: Vec<SocketAddr>,
+    /// File of the secret between members, and whether members without it are accepted, too. `None`: there is no secret.
+    pub peer_secret: Option<(PathBuf, bool)>,
+    pub doors: doors::Configs,
+    /// `None`: the node has no admin door.
+    pub admin: Option<SocketAddr>,
+    pub rights: Rights,
+    /// Whether the dashboard may change anything; `None`: that depends on the rights.
+    pub admin_write: Option<bool>,
+    /// `None`: without TLS.
+    pub tls: Option<(tls::Paths, Clients)>,
+    /// Certificates that name hosts, used instead of `tls`.
+    pub by_host: Option<ByHost>,
+    pub loops: Vec<Loop>,
+    /// `None`: the ring if the kernel allows it, else `Poll`.
+    pub runtime: Option<Runtime>,
+    /// `None`: as many as the limit of open files allows, up to a bound.
+    pub connections_max: Option<usize>,
+    pub kv_compacts: bool,
+    pub heartbeat: Nanos,
+    pub patience: Nanos,
+    pub lease_reads: bool,
+    /// The process ends once its node has been removed from the cluster.
+    pub ends_when_removed: bool,
+    pub log: tracing::Level,
+}
+
+/// A write must fit into one batch of the log, with its envelope.
+const _: () = assert!(doors::WRITE_MAX + ENVELOPE + 32 <= BATCH_MAX - BATCH_HEAD);
+
+/// The highest limit of connections that can be configured for a loop.
+const CONNECTIONS_MAX: usize = 1 << 20;
+
+impl Args {
+    pub fn from_toml(text: &str) -> Result<Args, BadConfig> {
+        let wrong = |why: toml::de::Error| bad("file", why.to_string());
+        let own: Args = toml::from_str(text).map_err(wrong)?;
+        let doors = doors::Args::from_toml(text)?;
+        // Each group has taken its own keys. A key that is no flag belongs to none.
+        let flags = Args::augment_args(clap::Command::new("serve"));
+        let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
+        match text.parse::<toml::Table>().map_err(wrong)?.keys().find(|key| !is_known(key)) {
+            Some(key) => Err(bad("file", format!("unknown field `{key}`; see `quorate serve --help`"))),
+            None => Ok(Args { doors, ..own }),
+        }
+    }
+
+    /// A peer that passes for a member can end a cluster, so off loopback members must authenticate each other.
+    fn secret_of_peers(
+        &self,
+        at: Option<SocketAddr>,
+        tls: bool,
+    ) -> Result<Option<(PathBuf, bool)>, BadConfig> {
+        match (&self.peer_secret, at) {
+            _ if tls => Ok(None), // Certificates are stronger.
+            (Some(file), _) => Ok(Some((file.clone(), self.peer_secret_optional.unwrap_or(false)))),
+            (None, Some(at)) if !at.ip().is_loopback() => Err(bad(
+                "peer-secret",
+                format!(
+                    "{at} can be reached from other hosts, and who passes for a member there can end this cluster; give all \
+                     members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or certificates (--tls-cert)"
+                ),
+            )),
+            (None, _) => Ok(None),
+        }
+    }
+
+    /// The rights at an admin door at this address.
+    fn rights(&self, admin: SocketAddr, tls: Option<Clients>) -> Result<Rights, BadConfig> {
+        let given = [&self.may_see, &self.may_operate, &self.may_read_all];
+        if admin.ip().is_loopback() && given.iter().all(|names| names.is_none()) {
+            return Ok(Rights::Open { certified: tls == Some(Clients::Required) });
+        }
+        for (right, names) in [Right::See, Right::Operate, Right::ReadAll].iter().zip(given) {
+            for name in names.iter().flatten().filter(|name| *name != ANYBODY) {
+                if !name.contains('=') {
+                    let why = format!(
+                        "{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor {ANYBODY}"
+                    );
+                    return Err(bad(right.key(), why));
+                }
+                if tls.is_none() {
+                    let why =
+                        format!("without TLS nobody can prove to be {name:?}; only {ANYBODY} can be named");
+                    return Err(bad(right.key(), why));
+                }
+            }
+        }
+        let [see, operate, read_all] = given.map(|names| names.clone().unwrap_or_default());
+        Ok(Rights::Given { see, operate, read_all })
+    }
+
+    /// Checks all that can be checked without access to the machine, which has `online` cores.
+    pub fn check(self, online: usize) -> Result<Config, BadConfig> {
+        let node = self.node.unwrap_or(1);
+        if node == 0 {
+            return Err(bad("node", "0 is nobody; ids go from 1 to 255"));
+        }
+        let members = members(self.members.as_deref().unwrap_or_default())?;
+        let own = members.iter().find(|(id, _)| id.0 == node).map(|(_, at)| at);
+        if !members.is_empty() && own.is_none() {
+            return Err(bad("members", format!("node {node} is not among them; add {node}=ADDRESS:PORT")));
+        }
+        let peer = self.peer.or(own.and_then(|at| at.parse().ok()));
+        if let (Some(name), None) = (own, peer) {
+            return Err(bad(
+                "peer",
+                format!("{name} does not say at which address to listen; pass ADDRESS:PORT"),
+            ));
+        }
+        let cluster = self.cluster.as_deref().map(cluster).transpose()?;
+        if members.len() > 1 && cluster.is_none() {
+            return Err(bad(
+                "cluster",
+                "several members need its name, 32 hexadecimal digits, the same on every node; \
+                 draw one with `openssl rand -hex 16`",
+            ));
+        }
+        let admin = self.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
+        let tls = self.tls()?;
+        let rights = self.rights(admin, tls.as_ref().map(|(_, clients)| *clients))?;
+        let data = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
+        let about = NodeKeys {
+            id: NodeId(node),
+            data: &data,
+            peer,
+            in_tls: tls.is_some(),
+            doors: &self.doors.each(),
+        };
+        let (mut listen, doors) = self.doors.check(&about)?;
+        listen.extend(peer.map(|at| (Listener::PEERS, at)));
+        let peer_secret = self.secret_of_peers(peer, tls.is_some())?;
+        if !self.plaintext.unwrap_or(false) {
+            // Doors with TLS may be reachable from other hosts if clients must show a certificate. The admin door may be in any
+            // case: there a client without one has no rights.
+            let proven = matches!(tls, Some((_, Clients::Required)));
+            let safe = |at: &Listener| match listener(*at).map(|spec| spec.tls) {
+                Some(Tls::Off) => false,
+                None | Some(Tls::Secrecy) => tls.is_some(),
+                Some(Tls::Identity) => proven,
+            };
+            let exposed = listen.iter().filter(|(listener, _)| !safe(listener)).map(|(_, at)| at);
+            let open = exposed.chain(tls.is_none().then_some(&admin)).find(|at| !at.ip().is_loopback());
+            if let Some(open) = open {
+                return Err(bad(
+                    "plaintext",
+                    format!(
+                        "{open} can be reached from other hosts, without TLS or by clients without certificates; give \
+                         --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass --plaintext"
+                    ),
+                ));
+            }
+        }
+        let cores = self.cores.unwrap_or(online);
+        if cores == 0 {
+            return Err(bad("cores", "at least 1; leave it out to use those of the machine"));
+        }
+        if self.connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
+            return Err(bad("connections", format!("from 1 to {CONNECTIONS_MAX}")));
+        }
+        let heartbeat = self.heartbeat_ms.unwrap_or(100);
+        let patience = self.patience_ms.unwrap_or(900);
+        if heartbeat == 0 || patience < 3 * heartbeat {
+            return Err(bad(
+                "patience-ms",
+                format!(
+                    "{patience} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
+                ),
+            ));
+        }
+        let log = self.log.as_deref().unwrap_or("info");
+        Ok(Config {
+            node: NodeId(node),
+            data,
+            disk: self.disk.map(|Size(bytes)| bytes),
+            cluster,
+            members,
+            learners: Vec::new(),
+            listen,
+            unasked: Vec::new(),
+            peer_secret,
+            doors,
+            admin: Some(admin),
+            admin_write: self.admin_write,
+            rights,
+            tls,
+            by_host: None,
+            loops: layout::layout(cores, online, self.pin.unwrap_or_default()),
+            runtime: match self.runtime {
+                Some(Runtime::Glommio) if !cfg!(feature = "glommio") => {
+                    return Err(bad("runtime", NO_GLOMMIO));
+                }
+                runtime => runtime,
+            },
+            connections_max: self.connections,
+            kv_compacts: self.kv_compacts.unwrap_or(true),
+            heartbeat: Nanos::from_millis(heartbeat),
+            patience: Nanos::from_millis(patience),
+            lease_reads: self.lease_reads.unwrap_or(false),
+            ends_when_removed: false,
+            log: log.parse().map_err(|_| {
+                bad("log", format!("no level {log:?}; one of error, warn, info, debug, trace"))
+            })?,
+        })
+    }
+}
+
+fn members(typed: &[String]) -> Result<Vec<(NodeId, String)>, BadConfig> {
+    let mut all = Vec::new();
+    for text in typed {
+        let parsed = text.split_once('=').and_then(|(id, at)| {
+            Some((id.parse().ok()?, Some(at).filter(|at| Member::can_be_at(at))?.to_owned()))
+        });
+        let Some((id @ 1.., at)) = parsed else {
+            return Err(bad("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
+        };
+        if all.iter().any(|(other, _)| *other == NodeId(id)) {
+            return Err(bad("members", format!("node {id} stands there twice")));
+        }
+        all.push((NodeId(id), at));
+    }
+    if all.len() > quorate_base::MEMBERS_MAX {
+        return Err(bad("members", format!("at most {}", quorate_base::MEMBERS_MAX)));
+    }
+    Ok(all)
+}
+
+fn cluster(text: &str) -> Result<ClusterId, BadConfig> {
+    let id = (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten();
+    let id = id.filter(|id| *id != 0);
+    id.map(ClusterId).ok_or_else(|| bad("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero")))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,133 @@
+//! Valid and invalid configurations, and their errors.
+
+use clap::FromArgMatches;
+use quorate_doors::{etcd::History, zk};
+use quorate_realms::kv::ops::{Allowance, Keep};
+
+use super::*;
+
+fn typed(flags: &[&str]) -> Args {
+    let command = Args::augment_args(clap::Command::new("t").no_binary_name(true));
+    Args::from_arg_matches(&command.try_get_matches_from(flags).unwrap()).unwrap()
+}
+
+#[test]
+fn every_key_is_a_flag_and_flags_win() {
+    let file = Args::from_toml(
+        "node = 2\ndata = 'd'\ncluster = '0123456789abcdef0123456789abcdef'\n\
+         members = ['1=127.0.0.1:7400', '2=127.0.0.1:7401']\npeer = '127.0.0.1:9'\nnative = '127.0.0.1:1'\n\
+         admin = '127.0.0.1:2'\nzk-tls = '127.0.0.1:3'\nplaintext = false\ntls-cert = 'c'\n\
+         tls-key = 'k'\ntls-ca = 'a'\ntls-clients = 'optional'\ncores = 1\npin = 'no'\nruntime = 'ring'\n\
+         connections = 7\nheartbeat-ms = 50\npatience-ms = 500\nlog = 'warn'",
+    );
+    let config = file.clone().unwrap().check(8).unwrap();
+    assert_eq!(config.listen[1], (zk::PLAIN, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
+    assert_eq!((config.node, config.loops.len(), config.connections_max), (NodeId(2), 1, Some(7)));
+    assert_eq!(config.listen[2], (zk::IN_TLS, "127.0.0.1:3".parse().unwrap()));
+    assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
+    let flags = typed(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
+    let config = flags.or(file.unwrap()).check(8).unwrap();
+    assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 4, tracing::Level::DEBUG));
+    assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
+
+    for (text, bytes) in [("7", 7), ("500M", 500 << 20), ("2 GiB", 2 << 30), ("1t", 1 << 40)] {
+        assert_eq!(text.parse(), Ok(Size(bytes)));
+    }
+
+    // Fails for a key that `or` forgets, or that exists only as a flag or only in the file.
+    let command = Args::augment_args(clap::Command::new("t"));
+    for flag in command.get_arguments().filter_map(|arg| arg.get_long()).filter(|l| *l != "help") {
+        let known = Args::from_toml(&format!("{flag} = {{}}")).unwrap_err().why;
+        assert!(!known.contains("unknown field"), "{flag}: {known}");
+    }
+}
+
+#[test]
+fn the_example_can_be_used() {
+    let config = Args::from_toml(include_str!("../../../examples/quorate.toml")).unwrap().check(2).unwrap();
+    assert!(config.tls.is_some() && config.members.len() == 3 && config.listen.len() == 4);
+}
+
+#[test]
+fn off_loopback_nobody_has_a_right_that_was_not_given() {
+    let rights = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().rights;
+    let none = Rights::Given { see: vec![], operate: vec![], read_all: vec![] };
+    let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
+    assert_eq!(rights(""), Rights::Open { certified: false });
+    assert_eq!(rights(tls), Rights::Open { certified: true });
+    assert_eq!(rights(&format!("{tls}tls-clients = 'optional'")), Rights::Open { certified: false });
+    assert_eq!(rights("may-see = []"), none, "one is set");
+    assert_eq!(rights("admin = '0.0.0.0:1'\nplaintext = true"), none);
+    assert_eq!(rights(&format!("{tls}admin = '[::]:1'")), none);
+    let flags = typed(&["--may-see", "CN=ann,O=acme", "--may-see", "anybody"]);
+    assert_eq!(flags.may_see.unwrap(), ["CN=ann,O=acme", "anybody"], "a subject has commas");
+}
+
+#[test]
+fn pages_change_something_where_somebody_has_said_who_may() {
+    let writes = |text: &str| {
+        let config = Args::from_toml(text).unwrap().check(2).unwrap();
+        config.rights.let_pages_write(config.admin_write)
+    };
+    assert!(!writes("") && writes("admin-write = true"));
+    assert!(writes("may-operate = ['anybody']") && !writes("may-operate = ['anybody']\nadmin-write = false"));
+    assert!(writes("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
+}
+
+#[test]
+fn what_cannot_work_is_refused_with_a_remedy() {
+    for (text, key, remedy) in [
+        ("node = 0", "node", "from 1 to 255"),
+        ("nodes = 3", "file", "unknown field"),
+        ("members = ['2=127.0.0.1:7400']", "members", "add 1=ADDRESS:PORT"),
+        ("members = ['1']", "members", "such as"),
+        ("members = ['1=127.0.0.1:1', '1=127.0.0.1:2']", "members", "twice"),
+        ("members = ['1=127.0.0.1:1', '2=127.0.0.1:2']", "cluster", "openssl rand"),
+        ("cluster = 'x'", "cluster", "32 hexadecimal"),
+        ("native = '0.0.0.0:7411'", "plaintext", "--plaintext"),
+        ("peer = '0.0.0.0:7400'\nplaintext = true", "peer-secret", "openssl rand"),
+        ("tls-cert = 'c'\ntls-ca = 'a'", "tls-key", "missing"),
+        ("may-see = ['ann']", "may-see", "such as CN="),
+        ("may-operate = ['anybody', 'CN=ann']", "may-operate", "without TLS"),
+        ("zk-tls = '127.0.0.1:1'", "zk-tls", "--tls-cert"),
+        ("consul-tls = '127.0.0.1:1'", "consul-tls", "--tls-cert"),
+        ("zk = 'on'", "file", "nor off"),
+        ("cores = 0", "cores", "leave it out"),
+        ("disk = '20 apples'", "file", "such as 500M"),
+        ("disk = '99999999999G'", "file", "such as 500M"),
+        ("connections = 0", "connections", "from 1"),
+        ("patience-ms = 100", "patience-ms", "three heartbeats"),
+        ("log = 'loud'", "log", "one of error"),
+    ] {
+        let refused = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();
+        assert_eq!(refused.key, key, "{text}");
+        assert!(refused.why.contains(remedy), "{text}: {refused}");
+    }
+    let open = "native = '0.0.0.0:7411'\nadmin = '0.0.0.0:7470'\n";
+    let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
+    let may = |text: String| Args::from_toml(&text).unwrap().check(2).map(drop);
+    assert_eq!(may(format!("{open}plaintext = true")), Ok(()));
+    assert_eq!(may(format!("{open}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
+    assert_eq!(may(format!("{open}{tls}")), Ok(()));
+    assert_eq!(may(format!("{open}{tls}tls-clients = 'optional'")).unwrap_err().key, "plaintext");
+    assert_eq!(may(format!("{open}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
+    assert_eq!(may(format!("{open}{tls}zk = 'off'")), Ok(()));
+    assert_eq!(may(format!("{open}{tls}zk-tls = '0.0.0.0:2281'")), Ok(()));
+    assert_eq!(may(format!("{open}{tls}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
+    assert_eq!(may(format!("{open}{tls}consul-tls = '0.0.0.0:8501'")), Ok(()));
+    assert_eq!(may(format!("{tls}tls-clients = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
+}
+
+#[test]
+fn keys_are_bounded_as_the_operator_says() {
+    let allowance = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.allowance;
+    let of = |quota, keep| Some(Allowance { quota, keep, member: 0 });
+    assert_eq!(allowance(""), None, "the cluster has the word");
+    assert_eq!(allowance("etcd-quota = '2G'"), of(2 << 30, Keep::All));
+    assert_eq!(allowance("etcd-quota = '0'"), of(0, Keep::Budget));
+    assert_eq!(allowance("etcd-keep = '1000'"), of(0, Keep::Revisions(1000)));
+    assert_eq!(allowance("etcd-quota = '1'\netcd-keep = '30m'"), of(1, Keep::Span(1_800_000_000_000)));
+    for wrong in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
+        assert!(wrong.parse::<History>().is_err(), "{wrong}");
+    }
+}

@@ -1,0 +1,34 @@
+//! The native protocol of quorate, shared by the server and the client. It has no I/O.
+//!
+//! [`wire`] defines the frames, [`ops`] the key operations in their bodies, and [`reply`] the header of each result. Begin with
+//! [`ops::Op`].
+
+mod checks;
+pub mod ops;
+pub mod peek;
+mod records;
+pub mod reply;
+mod touched;
+pub mod wire;
+
+/// A request for a new exactly-once session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Open {
+    pub window: u16,
+    pub ttl_ms: u32,
+}
+
+impl Open {
+    pub fn encode(&self) -> [u8; 8] {
+        let mut bytes = [0; 8];
+        bytes[0..2].copy_from_slice(&self.window.to_le_bytes());
+        bytes[4..8].copy_from_slice(&self.ttl_ms.to_le_bytes());
+        bytes
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Open> {
+        let bytes: &[u8; 8] = bytes.try_into().ok()?;
+        let window = u16::from_le_bytes([bytes[0], bytes[1]]);
+        Some(Open { window, ttl_ms: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]) })
+    }
+}

@@ -1,0 +1,448 @@
+//! What clients ask of the `kv` realm, and the layout of what it answers.
+//!
+//! **Requests** are rkyv archives without alignment (a command's payload or a query may begin at any byte): the
+//! payload of a `WRITE` command is a `Write`, a query is a `Query`. They are validated wherever they are opened.
+//!
+//! **Replies** have a fixed layout, so that a stored record goes out by copying its parts. A `WRITE` command gets
+//! one reply (see `realms::reply`) for each of its operations, end to end; a query gets one. Bodies:
+//!
+//! ```text
+//! Put         records: what was there before, if asked for and any
+//! Delete      deleted u64 | records: what was there before, if asked for
+//! Range       count u64 | records u32 | next u32 | records | key to go on from (`next` bytes of it; none: complete)
+//! Txn         flags bit 0: it succeeded | one reply per executed step, nested ones likewise
+//! Grant       lease u64 | ttl_s u64
+//! Revoke      deleted u64
+//! Compact     nothing
+//! History     next revision u64 | next sub u32 | zero u32 | groups
+//! Lease       lease u64 | granted_s u64 | left_ms u64 | keys u32 | next u32 | records without values | next key
+//! Leases      count u64 | leases u64 each | the last one is where to go on from, if flags say `PARTIAL`
+//! Totals      compacted u64 | keys u64 | history bytes u64 | budget u64 | leases u64 | bytes of the keys u64 | bytes of all
+//!             versions u64 | quota u64 | downgrade u64 | alarms: kind u64, member u64 each
+//! ```
+//! A record, always a multiple of 8 bytes:
+//! ```text
+//! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64 | 32 key length u16 | 34 flags u16 | 36 value length u32
+//! 40 key | value | zeros
+//! ```
+//! **Changes** (what watchers get, and what `History` returns) are groups, one for each revision, in order:
+//! ```text
+//! 0 revision u64 | 8 events u32 | 12 length u32: of all events | events
+//! ```
+//! A group of more than `GROUP_BYTES` comes without its events, and their number is `EVENTS_UNTOLD`: `History`
+//! tells them. An event is a record: a put as it was written, a deletion with version, create, lease and value zero. Where
+//! `BEFORE` is set in its flags, another record follows that says what it replaced.
+
+use rkyv::rancor::Failure;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::peek;
+pub use super::peek::{Bounds, write_put, write_range};
+pub use super::records::{BEFORE, Found, Group, RECORD, Record};
+
+/// The one kind of command that clients may express: a `Write`.
+pub const WRITE: u8 = 1;
+/// The leader's clock has run out for a lease. Payload: lease u64; from feature level 2 on also when it was last renewed,
+/// u64: one that has been renewed since lives on.
+pub const EXPIRE: u8 = 2;
+/// Frees a slice of what is compacted. No payload.
+pub const SLICE: u8 = 3;
+/// Sets the budget of the history. Payload: bytes u64.
+pub const BUDGET: u8 = 4;
+/// Starts leases in full. Payload: lease u64 and user u64 each. Reply body: the time to live of each, u64, in seconds; 0: it
+/// is gone; `DENIED`: it is not this user's.
+pub const RENEW: u8 = 5;
+pub const DENIED: u64 = u64::MAX;
+/// Users, roles and permissions. Payload: an `Act`.
+pub const AUTH: u8 = 6;
+/// Alarms, allowance and downgrades. Payload: a `Maintain`.
+pub const MAINTAIN: u8 = 7;
+/// A transaction that is no more than a guarded put; from feature level 2 on. Payload: a `Guarded`. Replies as for `WRITE`.
+pub const UPDATE: u8 = 8;
+
+/// A query of this byte, and a `Query::Range` behind it: a picture of all keys, if who asks may read that range; without
+/// one, if it may read all. The answer is no bytes.
+pub const PICTURE: u8 = 0xf1;
+
+/// Longest key.
+pub const KEY_MAX: usize = 16_000;
+/// Compares, and operations of either branch, on one level of a transaction.
+pub const TXN_MAX: usize = 128;
+/// The same on all levels together, and of all transactions of a command: what is checked in one go must not hold others
+/// up.
+pub const TXN_STEPS_MAX: usize = 2048;
+/// Changes of one revision that are told at once.
+pub const GROUP_BYTES: usize = 1 << 20;
+/// Stands for the number of events in a group that had more.
+pub const EVENTS_UNTOLD: u32 = u32::MAX;
+/// Longest time to live that a lease may ask for, in seconds.
+pub const TTL_S_MAX: u64 = 9_000_000_000;
+/// The shortest that it is given.
+pub const TTL_S_MIN: u64 = 2;
+
+/// Flags of `Put`, `Delete` and `Range`.
+pub mod flag {
+    /// Return what was there before.
+    pub const BEFORE: u16 = 1;
+    /// Keep the old value; the key must exist.
+    pub const KEEP_VALUE: u16 = 2;
+    /// Keep the old lease; the key must exist.
+    pub const KEEP_LEASE: u16 = 4;
+    /// Leave values out.
+    pub const KEYS_ONLY: u16 = 8;
+    /// No records, only their count.
+    pub const COUNT_ONLY: u16 = 16;
+    /// From the highest down.
+    pub const DESCEND: u16 = 32;
+    /// Count what lies behind the limit as well.
+    pub const COUNT: u16 = 64;
+}
+
+/// Flags of replies.
+pub mod reply_flag {
+    /// The transaction's compares held.
+    pub const SUCCEEDED: u16 = 1;
+    /// There are more records than the limit.
+    pub const MORE: u16 = 2;
+    /// A turn's share was visited before the end was reached: count and records are of that part. Ask again from
+    /// the key given, at this reply's revision.
+    pub const PARTIAL: u16 = 4;
+}
+
+/// The payload of a `WRITE` command: operations, each a transaction of its own with a revision of its own.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Write {
+    pub ops: Vec<Op>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum Op {
+    Put(Put),
+    Delete(Delete),
+    Txn(Txn),
+    Grant(Grant),
+    Revoke { lease: u64 },
+    Compact { revision: u64 },
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Put {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    /// 0: none.
+    pub lease: u64,
+    pub flags: u16,
+}
+
+/// A put where its bytes lie: in an archive, a command, or a client's request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PutRef<'a> {
+    pub key: &'a [u8],
+    pub value: &'a [u8],
+    pub lease: u64,
+    pub flags: u16,
+}
+
+impl ArchivedPut {
+    pub fn lying(&self) -> PutRef<'_> {
+        let (lease, flags) = (self.lease.to_native(), self.flags.to_native());
+        PutRef { key: &self.key, value: &self.value, lease, flags }
+    }
+}
+
+/// All keys from `key` to before `end`. No `end`: the key alone. A zero byte for `end`: no upper bound.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Delete {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+    pub flags: u16,
+}
+
+/// A range of keys, as in `Delete`. Zeros mean: no limit, no filter, the newest revision, by key.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Range {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+    pub revision: u64,
+    pub limit: u32,
+    pub flags: u16,
+    pub sort: Sort,
+    pub min_mod: u64,
+    pub max_mod: u64,
+    pub min_create: u64,
+    pub max_create: u64,
+}
+
+impl ArchivedRange {
+    /// It asks for one key as it is, and nothing else.
+    pub fn is_get(&self) -> bool {
+        let as_it_is = self.revision == 0 && self.limit == 0 && self.flags == 0;
+        self.end.is_empty() && self.sort == ArchivedSort::Key && as_it_is && !self.filters()
+    }
+}
+
+/// What a range is ordered by. Other orders than by key hold within one reply: who gets a `PARTIAL` one merges.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[rkyv(derive(Clone, Copy, PartialEq, Eq))]
+pub enum Sort {
+    #[default]
+    Key,
+    Version,
+    Create,
+    Mod,
+    Value,
+}
+
+/// Nodes of a tree, the root first; a step into a node names one that comes later.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Txn {
+    pub nodes: Vec<Node>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Node {
+    pub compares: Vec<Compare>,
+    /// If all compares hold.
+    pub then: Vec<Step>,
+    pub otherwise: Vec<Step>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum Step {
+    Put(Put),
+    Delete(Delete),
+    Range(Range),
+    /// Another node of the transaction.
+    Node(u32),
+}
+
+/// Holds if it holds for every key of the range; for none, all but values count as zero.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub struct Compare {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+    pub must_be: Must,
+    pub target: Target,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[rkyv(derive(Clone, Copy, PartialEq, Eq))]
+pub enum Must {
+    Equal,
+    Greater,
+    Less,
+    NotEqual,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum Target {
+    Version(u64),
+    Create(u64),
+    Mod(u64),
+    Lease(u64),
+    Value(Vec<u8>),
+}
+
+/// `lease` 0: the realm chooses.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Grant {
+    pub lease: u64,
+    pub ttl_s: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum Query {
+    Range(Range),
+    History(History),
+    /// A lease and, with `keys`, the keys attached to it from `from` on.
+    Lease {
+        lease: u64,
+        keys: bool,
+        from: Vec<u8>,
+    },
+    /// Leases above `after`.
+    Leases {
+        after: u64,
+    },
+    Totals,
+}
+
+/// Events of a range since a revision, for watchers that are behind.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct History {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+    /// The first revision wanted; 0: what comes after this query. Events of one revision are split only if there are more than a turn may visit:
+    /// then `sub` tells how many of it to pass over.
+    pub revision: u64,
+    pub sub: u32,
+    /// `BEFORE`, or nothing.
+    pub flags: u16,
+}
+
+impl Write {
+    pub fn encode(&self) -> Vec<u8> {
+        rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
+    }
+
+    /// Checks an archive. `None`: it is none.
+    pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
+        peek::plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
+    }
+}
+
+impl History {
+    pub fn encode(&self) -> Vec<u8> {
+        rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
+    }
+}
+
+impl Op {
+    /// The payload of a command with this operation alone.
+    pub fn encode(self) -> Vec<u8> {
+        Write { ops: vec![self] }.encode()
+    }
+}
+
+impl Query {
+    pub fn encode(&self) -> Vec<u8> {
+        rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
+    }
+
+    /// Checks an archive. `None`: it is none.
+    pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
+        peek::plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
+    }
+}
+
+/// How many answers a refusal of this command takes, if any of its operations adds data; 0 if none does.
+pub fn adds(kind: u8, payload: &[u8]) -> u32 {
+    if kind == UPDATE {
+        return 1;
+    }
+    let Some(write) = Write::open(payload).filter(|_| kind == WRITE) else { return 0 };
+    let puts = |steps: &[ArchivedStep]| steps.iter().any(|step| matches!(step, ArchivedStep::Put(_)));
+    let adds = |op: &ArchivedOp| match op {
+        ArchivedOp::Put(_) | ArchivedOp::Grant(_) => true,
+        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| puts(&node.then) || puts(&node.otherwise)),
+        ArchivedOp::Delete(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => false,
+    };
+    if write.ops.iter().any(adds) { write.ops.len() as u32 } else { 0 }
+}
+
+/// Whether `key` lies in the range that `from` and `end` stand for.
+pub fn within(key: &[u8], from: &[u8], end: &[u8]) -> bool {
+    match end {
+        [] => key == from,
+        [0] => key >= from,
+        _ => key >= from && key < end,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reply::Status;
+
+    fn put(key: &str) -> Step {
+        Step::Put(Put { key: key.into(), ..Put::default() })
+    }
+
+    fn delete(key: &str, end: &str) -> Step {
+        Step::Delete(Delete { key: key.into(), end: end.into(), flags: 0 })
+    }
+
+    fn check(nodes: Vec<Node>) -> Result<(), Status> {
+        let bytes = Op::Txn(Txn { nodes }).encode();
+        Write::open(&bytes).unwrap().check()
+    }
+
+    fn check_for_etcd(nodes: Vec<Node>) -> Result<(), Status> {
+        Write::open(&Op::Txn(Txn { nodes }).encode()).unwrap().check_for_etcd()
+    }
+
+    fn node(then: Vec<Step>, otherwise: Vec<Step>) -> Node {
+        Node { compares: Vec::new(), then, otherwise }
+    }
+
+    #[test]
+    fn requests_are_read_from_any_byte_and_never_trusted() {
+        let write =
+            Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
+        let bytes = write.encode();
+        for shift in 0..16 {
+            let shifted = [vec![0; shift], bytes.clone()].concat();
+            let opened = Write::open(&shifted[shift..]).unwrap();
+            assert!(opened.check().is_ok());
+            let ArchivedOp::Put(put) = &opened.ops[0] else { panic!("another operation") };
+            assert_eq!(
+                (put.key.as_slice(), put.value.as_slice(), put.lease.to_native()),
+                (&b"k"[..], &b"v"[..], 3)
+            );
+        }
+        for cut in 0..bytes.len() {
+            if let Some(opened) = Write::open(&bytes[..cut]) {
+                let _ = opened.check();
+            }
+        }
+        for at in 0..bytes.len() {
+            let mut bent = bytes.clone();
+            bent[at] ^= 0x80;
+            if let Some(opened) = Write::open(&bent) {
+                let _ = opened.check();
+            }
+        }
+    }
+
+    #[test]
+    fn a_transaction_changes_a_key_once() {
+        assert_eq!(check(vec![node(vec![put("a"), put("b")], vec![put("a")])]), Ok(()));
+        assert_eq!(check(vec![node(vec![put("a"), put("a")], vec![])]), Err(Status::DuplicateKey));
+        assert_eq!(check(vec![node(vec![put("b"), delete("a", "c")], vec![])]), Err(Status::DuplicateKey));
+        let endless = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
+        assert_eq!((check(endless.clone()), check_for_etcd(endless)), (Err(Status::DuplicateKey), Ok(())));
+        assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
+        // Both branches of a nested node may put the same key, but not one that the outer branch puts.
+        let inner = node(vec![put("x")], vec![put("x")]);
+        assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner.clone()]), Ok(()));
+        let clash = vec![node(vec![Step::Node(1), put("x")], vec![]), inner];
+        assert_eq!(check(clash), Err(Status::DuplicateKey));
+        // Of two nested transactions the second may delete what the first has put, not the other way round.
+        let (puts, deletes) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
+        let both = |first: &Node, second: &Node| {
+            vec![node(vec![Step::Node(1), Step::Node(2)], vec![]), first.clone(), second.clone()]
+        };
+        assert_eq!(check(both(&puts, &deletes)), Err(Status::DuplicateKey));
+        assert_eq!(check_for_etcd(both(&puts, &deletes)), Ok(()));
+        assert_eq!(check_for_etcd(both(&deletes, &puts)), Err(Status::DuplicateKey));
+    }
+
+    #[test]
+    fn nodes_form_a_tree_of_bounded_width() {
+        assert_eq!(check(vec![]), Err(Status::Malformed));
+        assert_eq!(check(vec![node(vec![Step::Node(0)], vec![])]), Err(Status::Malformed));
+        assert_eq!(check(vec![node(vec![Step::Node(9)], vec![])]), Err(Status::Malformed));
+        assert_eq!(check(vec![node(vec![], vec![]), node(vec![], vec![])]), Err(Status::Malformed));
+        let wide: Vec<Step> = (0..129).map(|n| put(&n.to_string())).collect();
+        assert_eq!(check(vec![node(wide[..128].to_vec(), vec![])]), Ok(()));
+        assert_eq!(check(vec![node(wide, vec![])]), Err(Status::TooManyOps));
+        assert_eq!(check(vec![node(vec![put("")], vec![])]), Err(Status::KeyLength));
+    }
+
+    /// One request of 0.9 MB with 20,000 nested puts took half a second in the check of its keys, on every node.
+    #[test]
+    fn the_largest_transaction_is_checked_at_once() {
+        let many = |count: usize| {
+            let mut nodes = vec![node(vec![], vec![])];
+            for first in (0..count).step_by(60) {
+                let next = Step::Node(nodes.len() as u32);
+                nodes[0].then.push(next);
+                let puts = (first..first + 60).map(|n| put(&format!("{n:06}")));
+                nodes.push(node(puts.collect(), vec![]));
+            }
+            nodes
+        };
+        assert_eq!(check(many(1_980)), Ok(()));
+        assert_eq!(check(many(2_040)), Err(Status::TooManyOps));
+    }
+}
