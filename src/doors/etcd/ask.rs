@@ -1,4 +1,4 @@
-//! What each call asks of the state, and the response that is made of its reply.
+//! Translates each call into a write or a query, and builds the response from the realm's reply.
 
 use std::sync::Arc;
 
@@ -27,14 +27,14 @@ use super::session::{Doing, Session};
 use super::write;
 use super::{Etcd, status};
 
-/// A request that changes keys may have so many bytes.
+/// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
 
-/// The outcome of a write with this bit in its token is of no interest.
+/// Token bit: the outcome of the write is ignored.
 pub(super) const UNHEARD: u64 = 1 << 32;
-/// It says whose a token is.
+/// Token bit: the write looks up the user of an auth token or a certificate.
 pub(super) const RESOLVE: u64 = 1 << 34;
-/// It makes a token.
+/// Token bit: the write logs a user in.
 pub(super) const LOGIN: u64 = 1 << 35;
 
 /// A write to the keys, on behalf of `user`.
@@ -43,7 +43,7 @@ pub(super) fn write_of(user: u32) -> Write {
 }
 
 impl Session {
-    /// Carries out a whole message of a call.
+    /// Executes one complete request message.
     pub(super) fn ask(
         &mut self,
         door: &mut Etcd,
@@ -113,7 +113,7 @@ impl Session {
                 return Ok(());
             }
             Method::TimeToLive => {
-                // A command without an effect brings the cluster's time with it.
+                // An empty command brings the realm's clock up to date.
                 let write = cx.write(&renewals::write(ops::RENEW), UNHEARD | token, |_| {});
                 let query = lease_query(message, Vec::new());
                 cx.read_after(RealmId::Kv, write, token, |out| out.extend_from_slice(&query));
@@ -130,13 +130,13 @@ impl Session {
             Method::MemberList => {
                 let is_linear = number_in(message, 1) != 0;
                 let level = if is_linear { Level::Linearizable } else { Level::Local };
-                // Any valid user may know them, and nobody else.
+                // Only valid users may list members. The query for lease 0 serves as that check.
                 let query = Query::Lease { lease: 0, keys: false, from: Vec::new() }.encode();
                 cx.read(RealmId::Kv, level, token, |out| out.extend_from_slice(&query));
             }
             change if change.is_of_members() => {
                 changes::check(method, message)?;
-                // A picture of all keys is for root, as these calls are.
+                // Only root may change members. The query for a picture of all keys serves as that check.
                 cx.read(RealmId::Kv, Level::Local, token, |out| out.push(ops::PICTURE));
                 self.keep(stream, message);
             }
@@ -166,14 +166,14 @@ impl Session {
         Ok(())
     }
 
-    /// The answer to a call takes its request.
+    /// Stores the request in its call, because building the response needs it.
     pub(super) fn keep(&mut self, stream: u32, message: &[u8]) {
         if let Some(call) = self.grpc().server.call(stream) {
             call.message = message.to_vec();
         }
     }
 
-    /// The realm has carried out a write.
+    /// Handles the realm's reply to a write.
     pub(super) fn on_reply(
         &mut self,
         door: &mut Etcd,
@@ -226,7 +226,7 @@ impl Session {
         Ok(())
     }
 
-    /// The state has answered a query.
+    /// Handles the realm's reply to a query.
     pub(super) fn on_found(
         &mut self,
         door: &mut Etcd,
@@ -261,7 +261,7 @@ impl Session {
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
-                // The lease that nobody has: whoever asked is somebody.
+                // Lease 0 does not exist, so "not found" means that the user is valid.
                 Method::MemberList => {
                     let known = Reply::take(&mut &bytes[..]).ok_or(malformed())?.status;
                     if !matches!(known, Status::Ok | Status::LeaseNotFound) {
@@ -275,7 +275,7 @@ impl Session {
         }
     }
 
-    /// A range, or its beginning: then the rest is read from a picture.
+    /// Responds to a range request. If the reply is partial, reads the range from a picture instead.
     fn on_range(&mut self, cx: &mut Cx<'_>, stream: u32, want: Want, bytes: &[u8]) -> Result<(), Refusal> {
         let reply = sound_reply(bytes)?;
         let Some(call) = self.grpc().server.call(stream) else { return Ok(()) };
@@ -297,7 +297,7 @@ impl Session {
         Ok(())
     }
 
-    /// Who calls may know, or change, the members: what have they said of themselves?
+    /// Queries the members' names and client URLs, after the caller has passed the permission check.
     fn ask_announced(&mut self, cx: &mut Cx<'_>, stream: u32, level: Level) {
         if let Some(call) = self.grpc().server.call(stream) {
             call.doing = Doing::Permitted;
@@ -305,7 +305,7 @@ impl Session {
         }
     }
 
-    /// A picture of all keys has come.
+    /// Continues a call that has requested a picture of all keys.
     pub(super) fn on_picture(
         &mut self,
         cx: &mut Cx<'_>,
@@ -351,7 +351,7 @@ impl Session {
         Ok(())
     }
 
-    /// How long a lease has left, and a part of its keys.
+    /// Handles a reply with a lease's remaining time and one page of its keys.
     fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> Result<(), Refusal> {
         let Some(call) = self.grpc().server.call(stream) else { return Ok(()) };
         let request = std::mem::take(&mut call.message);
@@ -374,7 +374,7 @@ impl Session {
         let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
         let next = &rest[rest.len().saturating_sub((word(24) >> 32) as usize)..];
         let records = &rest[..rest.len() - next.len()];
-        // Keys gather behind the request, as fields that it does not have.
+        // Collect the keys by appending them to the stored request, under an unused field number.
         let mut request = request;
         Record::all(records).for_each(|record| put_field(&mut request, KEYS, record.key));
         if reply.flags & reply_flag::PARTIAL != 0 {
@@ -418,14 +418,14 @@ impl Session {
     }
 }
 
-/// The number of a `LeaseTimeToLiveRequest`'s field that no request has.
+/// A field number that `LeaseTimeToLiveRequest` does not use.
 const KEYS: u8 = 15;
 
 fn lease_query(request: &[u8], from: Vec<u8>) -> Vec<u8> {
     Query::Lease { lease: number_in(request, 1), keys: number_in(request, 2) != 0, from }.encode()
 }
 
-/// Asks for a picture of all keys, on behalf of who wants this range of them.
+/// Requests a picture of all keys. The realm checks that `cx.user` may read the given range.
 pub(super) fn ask_picture(cx: &mut Cx<'_>, level: Level, token: u64, key: &[u8], end: &[u8]) {
     cx.read(RealmId::Kv, level, token, |out| {
         out.push(ops::PICTURE);
@@ -433,7 +433,7 @@ pub(super) fn ask_picture(cx: &mut Cx<'_>, level: Level, token: u64, key: &[u8],
     });
 }
 
-/// Refuses what is no message of this call. The most frequent ones are checked where they are taken apart.
+/// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
 fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
     let is_checked = matches!(
         method,
@@ -453,7 +453,7 @@ pub(super) fn ask_totals(cx: &mut Cx<'_>, level: Level, token: u64) {
     cx.read(RealmId::Kv, level, token, |out| out.extend_from_slice(&query));
 }
 
-/// Writes on behalf of whoever is asked for. Its own rules come first: see `write::encode`.
+/// Validates `op` (see `write::encode`) and proposes it on behalf of `cx.user`.
 pub(super) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> Result<(), Refusal> {
     let payload = write::encode(op)?;
     cx.write(&write_of(cx.user), token, |out| out.extend_from_slice(&payload));

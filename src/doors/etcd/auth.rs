@@ -1,4 +1,4 @@
-//! Users, roles and tokens: requests into the realm's acts, and its replies into responses.
+//! The Auth service, and authentication of calls by token or client certificate.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +17,15 @@ use super::renewals;
 use super::session::Session;
 use super::{Etcd, ask};
 
-/// How long this lane believes what a token was found to stand for, and how many it remembers.
+/// How long the user of a token or certificate stays cached.
 const BELIEVED: Nanos = Nanos(30_000_000_000);
-/// The same of nobody: authentication may be on the next moment.
+/// How long a token without a user stays cached. This is short because authentication may be enabled at any time.
 const DOUBTED: Nanos = Nanos(1_000_000_000);
-/// Checking a signature takes as long as writing so many bytes.
+/// The cost of verifying a signature, as the number of bytes that take equally long to write.
 const SIGNATURE: usize = 64 << 10;
 const KNOWN_MAX: usize = 10_000;
 
-/// Tokens that were looked up, and whose they are.
+/// A cache from tokens to their users.
 #[derive(Debug, Default)]
 pub struct Tokens(BTreeMap<Vec<u8>, (u32, Nanos)>);
 
@@ -42,7 +42,7 @@ impl Tokens {
     }
 }
 
-/// Whom a connection's certificate names, and who that was found to be.
+/// The common name of a connection's certificate, and the cached user with that name.
 #[derive(Debug)]
 pub struct Certified {
     name: Vec<u8>,
@@ -55,7 +55,7 @@ impl Certified {
         Some(Certified { name: by.common_name()?.into_bytes(), user: 0, until: Nanos(0) })
     }
 
-    /// It was found to be nobody, and authentication has been turned on since.
+    /// Expires the cached user. Needed when authentication was enabled after the lookup.
     pub fn doubt(&mut self) {
         self.until = Nanos(0);
     }
@@ -65,7 +65,7 @@ pub fn write(user: u32) -> Write {
     Write { principal: user, ..renewals::write(ops::AUTH) }
 }
 
-/// The first strings of a request, by their fields' numbers.
+/// Returns the string fields 1 to `N` of a request.
 fn texts<const N: usize>(message: &[u8]) -> [Vec<u8>; N] {
     let mut all = [const { Vec::new() }; N];
     for (number, value) in fields(message) {
@@ -89,7 +89,7 @@ fn permission(message: &[u8]) -> Permission {
     permission
 }
 
-/// What a call asks the realm to do. `None`: a password is to be hashed or checked first.
+/// Translates a request into the realm's operation. Returns `None` if a password must be hashed first.
 fn act(door: &Etcd, method: Method, message: &[u8]) -> Option<Act> {
     let [first, second, third] = texts(message);
     Some(match method {
@@ -97,7 +97,7 @@ fn act(door: &Etcd, method: Method, message: &[u8]) -> Option<Act> {
         Method::AuthDisable => Act::Disable,
         Method::AuthStatus => Act::Status,
         Method::UserAdd => {
-            // Whoever has a hash in hand gives that, or says that no password shall let in.
+            // No hashing is needed if the client sends a hash or asks for a user without a password.
             let options = fields(message).find(|(number, _)| *number == 3).map(|(_, value)| value.bytes());
             let no_password = options.is_some_and(|options| fields(options).any(|(_, is)| is.number() != 0));
             let hash =
@@ -127,7 +127,7 @@ fn act(door: &Etcd, method: Method, message: &[u8]) -> Option<Act> {
 }
 
 impl Session {
-    /// On whose behalf a call comes: its user, and what the state is asked first if that is not known yet.
+    /// Returns the user of a call. If the user is not cached, also returns the lookup to run first.
     pub(super) fn identify(
         &mut self,
         door: &Etcd,
@@ -137,7 +137,7 @@ impl Session {
         token: Option<&[u8]>,
     ) -> (u32, Option<Act>) {
         let is_json = match self.grpc().web.get(&stream) {
-            Some(web) if !web.is_call() => return (0, None), // A probe is nobody's.
+            Some(web) if !web.is_call() => return (0, None), // Probes are anonymous.
             web => web.is_some(),
         };
         match (&self.by, token) {
@@ -195,7 +195,7 @@ impl Session {
         }
     }
 
-    /// The password was right: its user gets a token that is signed here.
+    /// Responds to a successful login with a JWT that this node signs.
     pub(super) fn let_in(
         &mut self,
         cx: &mut Cx<'_>,
@@ -205,7 +205,7 @@ impl Session {
         reply: &Reply<'_>,
     ) -> Result<(), Refusal> {
         let ([name], (_, revision)) = (texts(request), who(reply.body));
-        cx.spend(16 * SIGNATURE); // Signing takes longer by far than checking.
+        cx.spend(16 * SIGNATURE); // Signing is much slower than verifying.
         let token = jwt
             .sign(&String::from_utf8_lossy(&name), revision)
             .ok_or_else(|| refusal(code::UNKNOWN, "auth: token signing attempted with verify-only key"))?;
@@ -217,7 +217,7 @@ impl Session {
         Ok(())
     }
 
-    /// A password was hashed, or compared with its hash. `signs`: this node makes the tokens.
+    /// Handles a result of the password thread. `signs` is true if this node issues JWTs.
     pub fn on_hash(&mut self, cx: &mut Cx<'_>, stream: u32, hash: Option<Vec<u8>>, signs: bool) {
         if self.grpc().web.contains_key(&stream) && self.on_page(cx, stream, hash.as_deref()) {
             return;
@@ -237,7 +237,7 @@ impl Session {
         cx.write(&write(user), token, |out| out.extend_from_slice(&payload));
     }
 
-    /// The hash to compare a password with has come.
+    /// Queues the comparison of the caller's password with the stored `hash`.
     pub(super) fn on_hash_known(
         &mut self,
         door: &mut Etcd,
@@ -254,7 +254,7 @@ impl Session {
         self.ask_passwords(door, cx, stream, What::Check { password, hash: hash.to_vec() })
     }
 
-    /// Whose a token is. The call that showed it goes on.
+    /// Handles the result of a user lookup and resumes the call that waited for it.
     pub(super) fn on_resolved(
         &mut self,
         door: &mut Etcd,
@@ -292,14 +292,14 @@ impl Session {
     }
 }
 
-/// A user and the revision of all users and roles, as the realm tells them; of a simple token the first alone.
+/// Decodes the user id and auth revision of a lookup. The reply for a simple token has no revision, which yields 0.
 pub fn who(body: &[u8]) -> (u32, u64) {
     let revision = body.get(4..).and_then(|rest| rest.first_chunk::<8>());
     let user = body.first_chunk::<4>().map_or(0, |user| u32::from_le_bytes(*user));
     (user, revision.map_or(0, |revision| u64::from_le_bytes(*revision)))
 }
 
-/// What a reply of the realm is made of.
+/// A cursor over the body of a realm's reply.
 struct Parts<'a>(&'a [u8]);
 
 impl<'a> Parts<'a> {
@@ -309,14 +309,14 @@ impl<'a> Parts<'a> {
         Some(bytes)
     }
 
-    /// Its length lies in front of it.
+    /// Takes a length-prefixed string.
     fn text(&mut self) -> Option<&'a [u8]> {
         let length = u32::from_le_bytes(self.take(4)?.try_into().ok()?);
         self.take(length as usize)
     }
 }
 
-/// The fields of a response behind its header.
+/// Appends the response fields that follow the header.
 pub fn put_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
     let mut parts = Parts(body);
     match method {

@@ -1,4 +1,4 @@
-//! The calls that this door knows, and what the headers of one say.
+//! The gRPC methods of this door, and the parser of request headers.
 
 use quorate_base::Nanos;
 use quorate_wire::server::Head;
@@ -12,7 +12,7 @@ macro_rules! calls {
         pub enum Method { $($($Call,)*)* }
 
         impl Method {
-            /// The most frequent ones come first.
+            /// Finds a method by linear search. The most frequent methods are listed first.
             fn of(path: &[u8]) -> Option<Method> {
                 $($(if path == concat!("/", $service, "/", $name).as_bytes() {
                     return Some(Method::$Call);
@@ -23,7 +23,7 @@ macro_rules! calls {
 
         const SERVICES: &[&str] = &[$($service),*];
 
-        /// All of them, in their order: service and name.
+        /// Every method with its service and name, in the order of the enum.
         pub const METHODS: &[(Method, &str, &str)] = &[$($((Method::$Call, $service, $name),)*)*];
     };
 }
@@ -55,60 +55,60 @@ calls! {
 }
 
 impl Method {
-    /// The client's messages are answered as they come, for as long as it likes.
+    /// Whether the method is a bidirectional stream.
     pub fn is_stream(self) -> bool {
         matches!(self, Method::Watch | Method::KeepAlive)
     }
 
-    /// Its response may have any number of messages.
+    /// Whether the method streams responses to a single request.
     pub fn is_poured(self) -> bool {
         matches!(self, Method::Observe | Method::RangeStream | Method::Snapshot | Method::HealthWatch)
     }
 
-    /// It ends when others let it, not after a while.
+    /// Whether the method is exempt from the server's request timeout.
     pub fn is_patient(self) -> bool {
         self.is_stream() || self.is_poured() || matches!(self, Method::Lock | Method::Campaign)
     }
 
-    /// It is for everybody, also where others are asked who they are.
+    /// Whether the method is allowed without authentication.
     pub fn is_open(self) -> bool {
         matches!(self, Method::Authenticate | Method::AuthStatus)
             || matches!(self, Method::Health | Method::HealthWatch | Method::HealthList)
     }
 
-    /// It changes who belongs to the cluster, or who leads it.
+    /// Whether the method changes the membership or the leader.
     pub fn is_of_members(self) -> bool {
         use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, MoveLeader};
         matches!(self, MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader)
     }
 
-    /// This node can answer it alone.
+    /// Whether this node can respond without the other members.
     pub fn is_local(self) -> bool {
         matches!(self, Method::Health | Method::HealthWatch | Method::HealthList | Method::Status)
     }
 }
 
-/// What matters of a request's headers.
+/// The request headers that this door uses.
 #[derive(Debug, Default)]
 pub struct Request {
     pub method: Option<Method>,
-    /// Of a method that is not known.
+    /// The path, kept only if the method is unknown.
     path: Vec<u8>,
-    /// What HTTP calls a method, if it is not POST.
+    /// The HTTP method, unless it is POST.
     verb: Option<Vec<u8>>,
     pub is_grpc: bool,
     pub timeout: Option<Nanos>,
     pub has_leader: bool,
-    /// Its messages may be in gzip.
+    /// Whether the client may compress messages with gzip.
     pub is_packed: bool,
     pub token: Option<Vec<u8>>,
-    /// Of the web page that asks.
+    /// The `Origin` header.
     origin: Option<Vec<u8>>,
-    /// The first header that cannot be taken.
+    /// The error for the first invalid header.
     fault: Option<Box<Fault>>,
 }
 
-/// Why a request is refused by its headers: HTTP's status comes with gRPC's.
+/// An error in the request headers: an HTTP status and a gRPC status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub status: u16,
@@ -163,7 +163,7 @@ impl Head for Request {
     }
 }
 
-/// A token without the word that may stand in front of it.
+/// Strips the optional `Bearer ` prefix from a token.
 fn bare(value: &[u8]) -> &[u8] {
     value.strip_prefix(b"Bearer ").unwrap_or(value)
 }
@@ -173,13 +173,13 @@ fn bad_type(value: &[u8]) -> Refusal {
 }
 
 impl Request {
-    /// One that came as JSON.
+    /// The headers of a call that arrived through the JSON gateway.
     pub fn of_gateway(method: Method, token: Option<Vec<u8>>) -> Request {
         let bare = token.map(|token| bare(&token).to_vec());
         Request { method: Some(method), is_grpc: true, token: bare, ..Request::default() }
     }
 
-    /// What HTTP asks for, if this is no call of gRPC's, nor meant to be one.
+    /// Converts to a plain HTTP request if neither the content type nor the path belongs to gRPC.
     pub fn as_http(&mut self) -> Option<Asked> {
         if self.is_grpc || self.method.is_some() {
             return None;
@@ -198,7 +198,7 @@ impl Request {
         self.fault.get_or_insert_with(|| Box::new(Fault { status, refused }));
     }
 
-    /// Why it cannot be carried out, whatever follows.
+    /// Returns the error if the headers alone make the call fail.
     pub fn fault(&mut self) -> Option<Fault> {
         let fault = self.fault.take().map(|fault| *fault);
         let untyped = || (!self.is_grpc).then(|| Fault { status: 415, refused: bad_type(b"") });
@@ -215,7 +215,7 @@ impl Request {
         fault.or_else(untyped).or_else(odd).or_else(unknown).or_else(late)
     }
 
-    /// What a call that is not known is told.
+    /// The error for an unknown method or service.
     fn unknown(&self) -> Refusal {
         let path = String::from_utf8_lossy(&self.path);
         let parts = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'));
@@ -230,7 +230,7 @@ impl Request {
     }
 }
 
-/// Up to eight digits and a unit.
+/// Parses a `grpc-timeout`: up to eight digits and a unit.
 fn timeout(text: &[u8]) -> Option<Nanos> {
     let (unit, digits) = text.split_last()?;
     let digits = Some(digits).filter(|digits| digits.len() <= 8 && digits.iter().all(u8::is_ascii_digit))?;

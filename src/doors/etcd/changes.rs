@@ -1,4 +1,4 @@
-//! Members that join, leave or move, and leaders that make way, as etcd's clients ask for it.
+//! Membership changes and leadership transfer.
 
 use quorate_base::{self as base, MemberChange, NodeId, Verdict};
 use quorate_door::{Cx, Standing};
@@ -13,13 +13,13 @@ use super::grpc::{self, Refusal};
 use super::records::{Header, member_id};
 use super::session::{Doing, Session};
 
-/// A change that the leader has been asked for, and what members have said of themselves.
+/// A membership change that was sent to the leader, and the members' announcements for the response.
 pub struct Changing {
     change: MemberChange,
     announced: Vec<u8>,
 }
 
-/// The peer address that a request names first.
+/// Validates the peer URLs in field `number` and returns the address of the first.
 fn address_in(message: &[u8], number: u64) -> Result<String, Refusal> {
     let urls = fields(message).filter(|(at, _)| *at == number).map(|(_, url)| url.bytes());
     let mut addresses = urls.map(|url| {
@@ -34,12 +34,12 @@ fn address_in(message: &[u8], number: u64) -> Result<String, Refusal> {
     Ok(first)
 }
 
-/// What can be said before anybody is asked.
+/// Runs the checks that need no replicated state.
 pub fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
     if method == Method::MemberAdd { address_in(message, 1).map(|_| ()) } else { Ok(()) }
 }
 
-/// A number that no member has, or had since it said where its clients go: its disk might come back.
+/// Picks an unused node id. Avoids the ids of removed members if possible, because their disks might come back.
 fn free_id(standing: &Standing, announced: &[u8]) -> Option<NodeId> {
     let is_member = |node: &NodeId| standing.members.iter().any(|member| member.node == *node);
     let is_known = |node: &NodeId| Announced::all(announced).any(|said| said.node == *node);
@@ -77,7 +77,7 @@ fn change_of(
     })
 }
 
-/// The members after a change that this node may not have heard of yet.
+/// Applies a committed change to `members`, which may or may not reflect it already.
 fn apply(members: &mut Vec<Member>, change: &MemberChange) {
     let Some(node) = change.node() else { return };
     let known = members.iter_mut().find(|member| member.node == node);
@@ -93,7 +93,7 @@ fn apply(members: &mut Vec<Member>, change: &MemberChange) {
 }
 
 impl Session {
-    /// Who calls may do it, and this is what members have announced: the leader is asked.
+    /// Sends the change to the leader. The caller has passed the permission check.
     pub(super) fn ask_leader(
         &mut self,
         cx: &mut Cx<'_>,

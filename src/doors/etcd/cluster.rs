@@ -1,4 +1,4 @@
-//! Who the members are, and where their clients go.
+//! Announces this member's name and client URLs, and encodes member lists.
 
 use quorate_bolt::records::{self, Pair};
 use quorate_door::{Cx, Standing, Write};
@@ -10,7 +10,7 @@ use quorate_wire::protobuf::{put_bytes, put_field, put_message, put_number};
 use super::records::{Header, member_id};
 use super::{Config, renewals};
 
-/// Says where this node takes clients, and its name; nothing, if it takes none.
+/// Replicates this node's client URLs and name. Either may be absent.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
     let write = Write { realm: RealmId::Core, ..renewals::write(core::ANNOUNCE) };
     let node = cx.standing().me;
@@ -19,7 +19,7 @@ pub fn announce(cx: &mut Cx<'_>, config: &Config) {
     cx.write(&write, 0, |out| Announced { node, text: text.as_bytes() }.write(out));
 }
 
-/// All members, as field `number`. `scheme`: of their peer URLs. `announced`: the core realm's answer.
+/// Appends all members as field `number`. `scheme` is that of their peer URLs, and `announced` is the core realm's reply.
 pub fn put_members(out: &mut Vec<u8>, number: u8, standing: &Standing, scheme: &str, announced: &[u8]) {
     let cluster = Header::of(standing).cluster;
     for member in &standing.members {
@@ -27,7 +27,7 @@ pub fn put_members(out: &mut Vec<u8>, number: u8, standing: &Standing, scheme: &
     }
 }
 
-/// One that has not started has no name and takes no clients.
+/// Appends the fields of a `Member`. A member that has never started has no name and no client URLs.
 pub fn put_member(out: &mut Vec<u8>, cluster: u64, member: &Member, scheme: &str, announced: &[u8]) {
     let said = Announced::all(announced).find(|said| said.node == member.node);
     put_number(out, 1, member_id(cluster, member.node.0));
@@ -40,7 +40,7 @@ pub fn put_member(out: &mut Vec<u8>, cluster: u64, member: &Member, scheme: &str
     put_number(out, 5, u64::from(!member.votes));
 }
 
-/// What a snapshot says of the members: nobody who restores it keeps them.
+/// The members bucket of a snapshot. A restore discards it.
 pub fn members(standing: &Standing) -> Vec<Pair> {
     let cluster = Header::of(standing).cluster;
     let member = |member: &Member| records::Member {
@@ -53,7 +53,7 @@ pub fn members(standing: &Standing) -> Vec<Pair> {
     standing.members.iter().map(|one| member(one).encode()).collect()
 }
 
-/// The same as the log has it, in JSON.
+/// The Raft `ConfState` of a snapshot, in JSON.
 pub fn conf_state(standing: &Standing) -> Vec<u8> {
     let cluster = Header::of(standing).cluster;
     let voters = standing.members.iter().filter(|member| member.votes);

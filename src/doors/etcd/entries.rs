@@ -1,8 +1,8 @@
 //! The keys that locks and elections create for their callers.
 //!
-//! A caller may be gone before its key is written. So the outcome of that write goes to the door, not to the session: it
-//! goes on with the call, or removes the key if the call has ended. Only a key that the call has created is removed,
-//! and with the caller's own rights.
+//! A client may disconnect before its key is written, so the door receives the outcome of that write instead of the session. The
+//! door continues the call, or deletes the key if the call has ended. It deletes only a key that the call created, and uses the
+//! caller's permissions.
 
 use quorate_base::ConnId;
 use quorate_door::{Crowd, Cx, Outcome};
@@ -18,7 +18,7 @@ use super::{Etcd, write};
 /// The token of the door's own writes that create such keys.
 pub const ENTERED: u64 = 1 << 36;
 
-/// A key that is being written.
+/// A pending write of such a key.
 #[derive(Debug)]
 pub struct Entry {
     conn: ConnId,
@@ -27,7 +27,7 @@ pub struct Entry {
     key: Vec<u8>,
 }
 
-/// A key that a call has created and has no use for any more.
+/// A key that was created by a call that has failed or was cancelled.
 #[derive(Debug)]
 pub struct Leftover {
     pub key: Vec<u8>,
@@ -45,7 +45,7 @@ impl Leftover {
 }
 
 impl Etcd {
-    /// Writes the key of a call by `op`, on behalf of its caller.
+    /// Proposes `op`, which creates the key of a call, on behalf of the caller.
     pub(super) fn enter(&mut self, cx: &mut Cx<'_>, stream: u32, key: &[u8], op: Op) -> Result<(), Refusal> {
         let payload = write::encode(op)?;
         cx.write_for_door::<Session>(&write_of(cx.user), ENTERED, |out| out.extend_from_slice(&payload));
@@ -53,7 +53,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// The oldest of those writes has an outcome.
+    /// Handles the outcome of the oldest pending write of a lock or election key.
     pub(super) fn on_entered(&mut self, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
         let Some(Entry { conn, stream, user, key }) = self.entries.pop_front() else { return };
         let mut goes_on = false;
@@ -64,7 +64,7 @@ impl Etcd {
     }
 }
 
-/// The revision at which this write has created its key. `None`: it has not, or the outcome is unknown.
+/// The revision at which the write created its key, or `None` if it did not or the outcome is unknown.
 fn created_by(outcome: Outcome<'_>) -> Option<u64> {
     let Outcome::Done { mut reply, .. } = outcome else { return None };
     let reply = Reply::take(&mut reply)?;

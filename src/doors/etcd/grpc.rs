@@ -1,19 +1,19 @@
-//! How gRPC frames its messages and says how a call ended.
+//! gRPC message framing, status codes and etcd's error texts.
 
 use std::borrow::Cow;
 
 use quorate_realms::reply::Status;
 use quorate_wire::hpack;
 
-/// `:status 200` and `content-type: application/grpc`: how every response begins.
+/// The headers of every response: `:status 200` and `content-type: application/grpc`.
 pub const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 /// `grpc-status: 0`.
 pub const DONE: &[u8] = b"\x00\x0bgrpc-status\x010";
 
-/// In front of a message: whether it is packed, and its length.
+/// The size of a message prefix: a compression flag and a length.
 pub const PREFIX: usize = 5;
 
-/// gRPC's codes.
+/// gRPC status codes.
 pub mod code {
     pub const OK: u8 = 0;
     pub const CANCELED: u8 = 1;
@@ -32,7 +32,7 @@ pub mod code {
     pub const UNAUTHENTICATED: u8 = 16;
 }
 
-/// Why a call failed. Clients compare the text, byte by byte.
+/// The status of a failed call. Clients compare the text byte by byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: u8,
@@ -102,7 +102,7 @@ refusals! {
     TIMED_OUT UNAVAILABLE "request timed out"
 }
 
-/// A client's certificate does not reach through the gateway, and would seem to.
+/// The error for a gateway request with a client certificate, which does not authenticate such requests.
 pub const NAME_IGNORED: Refusal = Refusal {
     code: code::INVALID_ARGUMENT,
     text: Cow::Borrowed(
@@ -113,7 +113,7 @@ pub const NAME_IGNORED: Refusal = Refusal {
 impl From<Status> for Refusal {
     fn from(status: Status) -> Refusal {
         match status {
-            Status::KeyLength => EMPTY_KEY, // Longer ones than there are do not come so far.
+            Status::KeyLength => EMPTY_KEY, // The door rejects overlong keys before the realm sees them.
             Status::KeyNotFound => KEY_NOT_FOUND,
             Status::ValueGiven => VALUE_PROVIDED,
             Status::LeaseGiven => LEASE_PROVIDED,
@@ -150,7 +150,7 @@ impl From<Status> for Refusal {
 }
 
 impl Refusal {
-    /// As the end of a watch tells it: with the code in front, which clients look for.
+    /// Formats the error as the cancel reason of a watch. Clients look for the code in this text.
     pub fn in_full(&self) -> String {
         let name = match self.code {
             code::INVALID_ARGUMENT => "InvalidArgument",
@@ -161,7 +161,7 @@ impl Refusal {
         format!("rpc error: code = {name} desc = {}", self.text)
     }
 
-    /// What HTTP's clients are told of it.
+    /// The HTTP status that the gateway returns for this error.
     pub fn http_status(&self) -> u16 {
         match self.code {
             code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::OUT_OF_RANGE => 400,
@@ -176,12 +176,12 @@ impl Refusal {
         }
     }
 
-    /// The headers that end a call. `begun`: its response has headers already.
+    /// Encodes the trailers of a failed call. `begun` is true if the response headers have been sent.
     pub fn trailers(&self, begun: bool) -> Vec<u8> {
         self.append_to(if begun { Vec::new() } else { HEADERS.to_vec() })
     }
 
-    /// The same for a request that is refused by its headers, with the status that HTTP has for that.
+    /// Encodes the response to a request with invalid headers, with the given HTTP status.
     pub fn headers(&self, status: u16) -> Vec<u8> {
         let mut block = Vec::new();
         hpack::put(&mut block, (8, b":status"), status.to_string().as_bytes());
@@ -203,7 +203,7 @@ impl Refusal {
     }
 }
 
-/// Appends a message that `write` appends.
+/// Appends a message prefix, followed by the bytes that `write` appends.
 pub fn put(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; PREFIX]);
@@ -212,11 +212,11 @@ pub fn put(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start + 1..start + PREFIX].copy_from_slice(&length.to_be_bytes());
 }
 
-/// What lies at the front of a stream's content.
+/// The result of reading one message from a stream.
 pub enum Front<'a> {
-    /// Less than a message, which has so many bytes in all, as far as is known.
+    /// The message is incomplete and needs at least this many bytes in total.
     Part(usize),
-    /// A message, with the byte in front that says how it is packed; 0: it is not.
+    /// A complete message and its compression flag (0 if uncompressed).
     Whole(u8, &'a [u8]),
 }
 
@@ -234,7 +234,7 @@ pub fn take<'a>(input: &mut &'a [u8]) -> Front<'a> {
     }
 }
 
-/// A message that is packed, of `max` bytes at most. `is_told`: its call has said that it would be, in gzip.
+/// Decompresses a message to at most `max` bytes. `is_told` is true if the request headers declared gzip.
 pub fn unpack(packed: u8, is_told: bool, message: &[u8], max: usize) -> Result<Vec<u8>, Refusal> {
     use std::io::Read;
     if packed != 1 {
@@ -256,14 +256,14 @@ pub fn unpack(packed: u8, is_told: bool, message: &[u8], max: usize) -> Result<V
     }
 }
 
-/// Bytes that are no message of their call.
+/// The error for a message that does not parse.
 pub fn no_message(is_stream: bool, why: &str) -> Refusal {
     let what =
         if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
     refusal(code::INTERNAL, format!("grpc: {what}: {why}"))
 }
 
-/// The client has said all, and the last message is not there, or a part of it. `left`: bytes of it.
+/// The error for a stream that ends with a missing or truncated message, of which `left` bytes have arrived.
 pub fn too_short(is_stream: bool, left: usize) -> Refusal {
     let text = if left < PREFIX && !is_stream { "EOF" } else { "unexpected EOF" };
     refusal(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)

@@ -1,5 +1,5 @@
-//! JSON Web Tokens (RFC 7519), as etcd signs and reads them: they name a user, the revision of users and roles that he was
-//! let in at, and a time at which they end. Whoever has the key can make them.
+//! JSON Web Tokens (RFC 7519), compatible with etcd's. A token holds a user name, the auth revision at login and an expiry time.
+//! Any holder of the signing key can issue tokens.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::SigningKey;
 use serde_json::{Value, json};
 
-/// What an operator has said: `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
+/// The parsed form of `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     method: &'static str,
@@ -26,12 +26,12 @@ pub struct Options {
     ttl_s: u64,
 }
 
-/// Signs and reads tokens.
+/// Signs and verifies tokens.
 pub struct Jwt {
     method: &'static str,
     key: Key,
     ttl_s: u64,
-    /// Milliseconds of the wall's clock.
+    /// Returns the wall-clock time in milliseconds.
     clock: fn() -> u64,
 }
 
@@ -47,7 +47,7 @@ pub struct Claims {
     expires_s: u64,
 }
 
-/// How long a token is good that has no `ttl`.
+/// The default lifetime of a token, in seconds.
 const TTL_S: u64 = 300;
 
 type Pair = (&'static str, SignatureScheme, &'static dyn VerificationAlgorithm);
@@ -66,7 +66,7 @@ static SECRETS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
 impl Options {
-    /// `None`: `simple`, tokens that only this cluster makes and reads.
+    /// Returns `None` for `simple`: tokens that only this cluster issues and verifies.
     pub fn parse(text: &str) -> Result<Option<Options>, String> {
         let mut words = text.split(',');
         match words.next() {
@@ -103,13 +103,13 @@ impl Options {
     }
 }
 
-/// Such as `90s`, `5m` or `1h30m`: tokens live for whole seconds.
+/// Parses a duration of whole seconds, such as `90s`, `5m` or `1h30m`.
 fn seconds(text: &str) -> Option<u64> {
     let span = span(text).ok()?.0;
     span.is_multiple_of(1_000_000_000).then_some(span / 1_000_000_000)
 }
 
-/// The bits of a public key, without the name of their kind in front.
+/// Extracts the raw public key from a `SubjectPublicKeyInfo`.
 fn bits(info: &[u8]) -> Option<Vec<u8>> {
     let (_, mut parts) = der::take(&mut &info[..])?;
     der::take(&mut parts)?;
@@ -118,7 +118,7 @@ fn bits(info: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl Jwt {
-    /// `public`, `private`: what the files held.
+    /// `public` and `private` are the contents of the key files.
     pub fn new(
         options: &Options,
         public: Option<&[u8]>,
@@ -156,7 +156,7 @@ impl Jwt {
         Ok(Jwt { method, key, ttl_s, clock })
     }
 
-    /// `None`: there is only the key that reads.
+    /// Issues a token. Returns `None` if there is no private key.
     pub fn sign(&self, username: &str, revision: u64) -> Option<Vec<u8>> {
         let claims =
             json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
@@ -174,14 +174,14 @@ impl Jwt {
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signed)).into_bytes())
     }
 
-    /// What a token says, if it was signed with this key and is good now.
+    /// Returns the claims of a token if its signature is valid and it has not expired.
     pub fn read(&self, token: &[u8]) -> Option<Claims> {
         let text = std::str::from_utf8(token).ok()?;
         let (text, signed) = text.rsplit_once('.')?;
         let head = part(text.split('.').next()?)?;
         let signed = URL_SAFE_NO_PAD.decode(signed).ok()?;
         let is_good = match &self.key {
-            _ if head["alg"] != self.method => false, // Who signs must not choose how it is checked.
+            _ if head["alg"] != self.method => false, // The token must not choose its own algorithm.
             Key::Secret(key) => hmac::verify(key, text.as_bytes(), &signed).is_ok(),
             Key::Pair { public, .. } => public.verify(text.as_bytes(), &signed).is_ok(),
         };
@@ -189,7 +189,7 @@ impl Jwt {
     }
 }
 
-/// What a token says, whoever has signed it.
+/// Returns the claims of a token without verifying it.
 pub fn claims(token: &[u8]) -> Option<Claims> {
     let claims = part(std::str::from_utf8(token).ok()?.split('.').nth(1)?)?;
     let expires_s = match &claims["exp"] {
@@ -204,14 +204,14 @@ fn part(text: &str) -> Option<Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
-/// A signature of two numbers as these tokens have it: both of the curve's width, one behind the other.
+/// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to the width of the curve.
 fn plain(signed: &[u8], method: &str) -> Option<Vec<u8>> {
     let width = if method == "ES256" { 32 } else { 48 };
     let (_, mut numbers) = der::take(&mut &signed[..])?;
     let mut out = Vec::new();
     for _ in 0..2 {
         let (_, number) = der::take(&mut numbers)?;
-        let number = &number[number.len().saturating_sub(width)..]; // A zero in front keeps it positive.
+        let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
         out.resize(out.len() + width - number.len(), 0);
         out.extend_from_slice(number);
     }
@@ -260,13 +260,13 @@ mod tests {
                 other[at] = if other[at] == b'A' { b'B' } else { b'A' };
                 assert!(reader.read(&other).is_none() || at + 1 == token.len(), "{method} {at}");
             }
-            // The oldest trick: the public key, which everybody has, as the secret of another method.
+            // Algorithm confusion: an attacker uses the public key as an HMAC secret.
             let forger = jwt("jwt,sign-method=HS256,priv-key=f", None, public, || 1000 * NOW);
             assert_eq!(reader.read(&forger.sign("root", 7).unwrap()), None);
         }
     }
 
-    /// Made by etcd 3.7.3 with the key that these tests have.
+    /// Issued by etcd 3.7.3 with the RSA key of these tests.
     const ETCDS: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.\
         eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.\
         KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAub\

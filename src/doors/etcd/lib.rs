@@ -73,10 +73,10 @@ pub use server::{Args, History, Server};
 pub use session::Session;
 pub use write::command;
 
-/// The listeners of this door: for its calls, and in the clear whatever the others are.
+/// The listeners for client calls. The second one never uses TLS.
 pub const CALLS: Listener = Listener { door: Session::DOOR, nth: 0 };
 pub const CALLS_CLEAR: Listener = Listener { door: Session::DOOR, nth: 1 };
-/// For probes and metrics: the same door, without its calls.
+/// The listeners that serve only probes and metrics. The second one never uses TLS.
 pub const PAGES: Listener = Listener { door: Session::DOOR, nth: 2 };
 pub const PAGES_CLEAR: Listener = Listener { door: Session::DOOR, nth: 3 };
 
@@ -84,13 +84,13 @@ impl Numbered for Session {
     const DOOR: u32 = 2;
 }
 
-/// The feature level from which on the cluster can do what etcd's clients ask: before, some members could not follow.
+/// The feature level that this door needs. Below it, some members could not apply its commands.
 pub const LEVEL: u16 = 2;
 
-/// The release whose behaviour this is.
+/// The etcd release that this door imitates.
 pub const VERSION: &str = "3.7.3";
 
-/// What all releases of its minor version have in common, as clusters say it.
+/// The cluster version as etcd reports it: [`VERSION`] with patch level 0.
 fn minor() -> String {
     let (minor, _) = VERSION.rsplit_once('.').expect("a release has three numbers");
     format!("{minor}.0")
@@ -98,32 +98,32 @@ fn minor() -> String {
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where clients reach this node: a URL, or several with commas between them.
+    /// The client URLs of this node, separated by commas.
     pub url: Option<String>,
-    /// What this node is called among members. `None`: `node-` and its id.
+    /// The member name of this node. `None` stands for `node-ID`.
     pub name: Option<String>,
     /// Whether members' URLs begin with `https`.
     pub peers_in_tls: bool,
-    /// Signs tokens, if this node turns authentication on: drawn anew by each process.
+    /// The key that signs tokens if this node enables authentication. Each process draws a new one.
     pub secret: [u8; 32],
-    /// How clients' tokens are signed and read. `None`: the cluster makes its own.
+    /// The JWT settings. With `None`, the cluster issues simple tokens.
     pub tokens: Option<TokenOptions>,
-    /// Does that.
+    /// The signer and verifier built from `tokens`.
     pub jwt: Option<Arc<Jwt>>,
-    /// Of bcrypt: each one more takes twice as long.
+    /// The bcrypt cost. Each increment doubles the time of a hash.
     pub password_cost: u32,
-    /// Connections from one address; 0: any number.
+    /// The maximum number of connections from one address, or 0 for no limit.
     pub per_address_max: u32,
-    /// Whether the API of version 2 is there: it asks nobody who he is.
+    /// Whether to serve the v2 API, which has no authentication.
     pub has_v2: bool,
-    /// How often a watch that has nothing to tell says that it is up to date, if its client wants that.
+    /// The interval between progress notifications of an idle watch.
     pub progress: Nanos,
-    /// What bounds the keys, if this node has a word in it: the last one counts.
+    /// The quota and history retention that this node proposes at startup. The latest proposal holds for the whole cluster.
     pub allowance: Option<Allowance>,
-    /// Web pages of these origins may ask by HTTP; none: those of any.
+    /// The origins allowed by CORS. An empty list allows all.
     pub origins: Vec<String>,
-    /// By these names it is asked for by HTTP in the clear; none: by any. A page of another site that has its name lead here
-    /// (CVE-2018-5702) gets nowhere then.
+    /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
+    /// all.
     pub hosts: Vec<String>,
 }
 
@@ -142,7 +142,7 @@ impl Default for Config {
             secret: [7; 32],
             tokens: None,
             jwt: None,
-            password_cost: 10, // As etcd has it: a password takes a twentieth of a second.
+            password_cost: 10, // etcd's default: about 50 ms for a hash.
             per_address_max: 0,
             has_v2: false,
             progress: Nanos::from_millis(600_000),
@@ -153,7 +153,7 @@ impl Default for Config {
     }
 }
 
-/// What the etcd sessions of one edge lane share.
+/// The etcd door on one edge lane: the state that its sessions share.
 pub struct Etcd {
     config: Arc<Config>,
     addresses: Arc<Addresses>,
@@ -162,21 +162,21 @@ pub struct Etcd {
     renewals: Renewals,
     tokens: Tokens,
     passwords: Arc<Passwords>,
-    /// Calls that wait for a password, by number.
+    /// Calls that wait for the password thread, by task number.
     hashing: BTreeMap<u64, (ConnId, u32)>,
     hashed: u64,
-    /// Keys that calls are writing for themselves, in the order of the writes.
+    /// Pending writes of lock and election keys, oldest first.
     entries: VecDeque<Entry>,
-    /// Keys of calls whose connections have ended.
+    /// Lock and election keys to delete because their connections have closed.
     leftovers: Vec<Leftover>,
     lane: u8,
     announced: bool,
     counts: Arc<Counts>,
-    /// Who led last, as far as `counts` knows.
+    /// The epoch of the last leader change recorded in `counts`.
     epoch: Epoch,
 }
 
-/// Watches of the gone that one turn forgets.
+/// The maximum number of steps that one turn spends on removing the watches of closed connections.
 const LEAVING: usize = 500;
 
 impl Etcd {
@@ -200,12 +200,12 @@ impl Etcd {
         }
     }
 
-    /// For the page of metrics; any thread may read them.
+    /// The counters for the metrics page. Any thread may read them.
     pub fn counts(&self) -> Arc<Counts> {
         self.counts.clone()
     }
 
-    /// False: too many passwords wait already.
+    /// Queues a task for the password thread. Returns false if the queue is full.
     fn hash(&mut self, conn: ConnId, stream: u32, what: What) -> bool {
         self.hashed += 1;
         self.hashing.insert(self.hashed, (conn, stream));
@@ -349,7 +349,7 @@ impl Door for Etcd {
         self.watches.on_jump(crowd);
     }
 
-    fn on_gone(&mut self, _realm: RealmId, _id: u64, _crowd: &mut impl Crowd<Session>) {} // Renewals are told in full.
+    fn on_gone(&mut self, _realm: RealmId, _id: u64, _crowd: &mut impl Crowd<Session>) {} // Renewal replies report expired leases.
 
     fn serves(&self, realm: RealmId) -> bool {
         matches!(realm, RealmId::Kv | RealmId::V2)

@@ -1,7 +1,7 @@
-//! Ranges that are too long for one answer: read from a picture of the keys, as fast as their client reads.
+//! Ranges that are too long for one reply of the realm. They are read from a picture of the keys, at the client's pace.
 //!
-//! A response begins with its length, so a range is gone through twice: measured first, then written. Neither holds up
-//! anybody, since a turn goes through a part only, and memory holds no more than the client is about to read.
+//! A response starts with its length, so the range is scanned twice: once to measure it and once to write it. Each turn scans
+//! only one part, which keeps other calls running and bounds the buffered output.
 
 use std::sync::Arc;
 
@@ -18,23 +18,23 @@ use super::range::Want;
 use super::records::Header;
 use super::session::{Doing, Session};
 
-/// Records that one turn looks at.
+/// The maximum number of records that one turn visits.
 const VISITS: usize = 1_000;
-/// A client that reads more slowly is told to begin again.
+/// A range that takes longer than this fails with a timeout.
 const LIFE: Nanos = Nanos(300_000_000_000);
-/// A picture keeps old pages in memory: so long for a client that reads nothing. Then it takes another one to go on.
+/// How long a range keeps its picture while the client reads nothing. A picture pins old pages in memory.
 const HOLD: Nanos = Nanos(1_000_000_000);
-/// The largest message that gRPC has.
+/// The maximum size of a gRPC message.
 const LENGTH_MAX: u64 = u32::MAX as u64;
 
-/// A range on its way out.
+/// The state of a long range response.
 #[derive(Debug)]
 pub struct Long {
-    /// `None`: its client has not read for a while, and nobody keeps old pages in memory for it.
+    /// `None` if the picture was released because the client stopped reading.
     picture: Option<Arc<Picture>>,
-    /// That it was begun at.
+    /// The store's revision when the range started.
     revision: u64,
-    /// Since when its client has read nothing.
+    /// The time at which the client stopped reading.
     waits: Option<Nanos>,
     key: Vec<u8>,
     end: Vec<u8>,
@@ -42,25 +42,25 @@ pub struct Long {
     bounds: Bounds,
     since: Nanos,
     pass: Pass,
-    /// Where the next part begins; or ends, if it goes down.
+    /// The start of the next part, or its end in a descending scan.
     next: Option<Vec<u8>>,
     count: u64,
-    /// Records that are shown, so far.
+    /// The number of records included in the response so far.
     shown: u64,
     more: bool,
-    /// Bytes of their fields; or the records themselves, if they are sorted in the end.
+    /// The encoded size of those records.
     length: u64,
     gathered: Vec<u8>,
 }
 
-/// What a turn does with a part.
+/// The purpose of the current scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// All of it first: to be sorted, or because the gateway says a response in one piece.
+    /// Collects all records, either to sort them or because the gateway needs the whole response.
     Gather,
     Measure,
     Write,
-    /// Messages of a stream, each a part.
+    /// Sends each part as one message of a `RangeStream`.
     Pour,
 }
 
@@ -94,20 +94,20 @@ impl Long {
         })
     }
 
-    /// Another picture, of the same keys as they were. They may be compacted by now.
+    /// Resumes with a new picture. Fails if the range's revision has been compacted meanwhile.
     pub fn take_up(&mut self, picture: &Arc<Picture>) -> Result<(), Refusal> {
         picture.readable(self.bounds.revision)?;
         self.picture = Some(picture.clone());
         Ok(())
     }
 
-    /// Its client reads again. `Some`: it needs another picture, for this range.
+    /// Notes that the client reads again. Returns the range if a new picture is needed.
     pub fn wake(&mut self) -> Option<(&[u8], &[u8])> {
         self.waits = None;
         self.picture.is_none().then_some((&self.key, &self.end))
     }
 
-    /// If its client does not read: lets go of the picture after a while. When to look again.
+    /// Releases the picture if the client has been stalled for `HOLD`. Returns the time of the next check.
     pub fn rest(&mut self, now: Nanos) -> Option<Nanos> {
         let until = self.waits?.plus(HOLD);
         if now >= until {
@@ -116,13 +116,13 @@ impl Long {
         self.picture.is_some().then_some(until)
     }
 
-    /// Goes through the next part: `show` hears of the records that the response has. True: it was the last.
+    /// Scans the next part and calls `show` for each record of the response. Returns true after the last part.
     fn part(&mut self, room: usize, mut show: impl FnMut(&Record<'_>) -> usize) -> bool {
         let Some(picture) = self.picture.clone() else { return false };
         let most = if self.pass == Pass::Gather { u64::MAX } else { self.want.shown_max() };
         let (counts_only, writes) = (self.want.counts_only(), self.pass == Pass::Write);
         let (mut count, mut shown, mut more, mut bytes) = (self.count, self.shown, self.more, 0);
-        // Where all that follow are only counted.
+        // `full` is where the output filled up. From `rest` on, records are only counted.
         let (mut full, mut rest, mut visits) = (None, None, VISITS);
         let (back, filters) = (self.bounds.flags & flag::DESCEND != 0, self.bounds.filters());
         let range = part(&self.key, &self.end, back, self.next.as_deref());
@@ -142,7 +142,7 @@ impl Long {
                 bytes += show(record);
                 shown += 1;
             }
-            !(writes && shown == most) // What is behind the last one was counted before.
+            !(writes && shown == most) // The first scan has counted the remaining records.
         });
         if let Some(rest) = rest {
             let range = part(&self.key, &self.end, back, Some(&rest));
@@ -155,7 +155,7 @@ impl Long {
         self.next.is_none()
     }
 
-    /// The fields of the next records, as many as a client may have unread. True: those were the last.
+    /// Encodes about `UNREAD_MAX` bytes of records. Also returns whether they were the last.
     fn records(&mut self) -> (Vec<u8>, bool) {
         let (want, mut part) = (self.want, Vec::new());
         let is_last = self.part(UNREAD_MAX, |record| {
@@ -166,7 +166,7 @@ impl Long {
         (part, is_last)
     }
 
-    /// The fields behind the records.
+    /// Appends the fields that follow the records.
     fn put_tail(&self, out: &mut Vec<u8>) {
         put_number(out, 3, u64::from(self.more && !self.want.counts_only()));
         put_number(out, 4, self.count);
@@ -174,7 +174,7 @@ impl Long {
 }
 
 impl Session {
-    /// The picture that a range was waiting for has come.
+    /// Schedules a long range whose picture has arrived.
     pub(super) fn begin_long(&mut self, cx: &mut Cx<'_>, stream: u32, long: Long) {
         if let Some(call) = self.grpc().server.call(stream) {
             call.doing = Doing::Long(Box::new(long));
@@ -183,7 +183,7 @@ impl Session {
         }
     }
 
-    /// A part of the long range that has waited longest. Others have their turn in between.
+    /// Runs one part of the long call that has waited longest. Long calls take turns.
     pub(super) fn go_on_long(&mut self, cx: &mut Cx<'_>) {
         let Some(stream) = self.grpc().long.pop_front() else { return };
         let grpc = self.grpc();
@@ -253,7 +253,7 @@ impl Session {
         let header = Header::of(cx.standing());
         let revision = long.revision;
         if !in_order {
-            // Sorted, it is made in one go: whoever sorts wants few.
+            // The response is built in one step. Sorted ranges are usually small.
             self.respond(cx, stream, |out| {
                 header.put(out, revision);
                 want.put(out, &long.gathered, long.count);

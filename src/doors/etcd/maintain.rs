@@ -1,4 +1,4 @@
-//! Hashes and snapshots of all keys, from a picture of them, in slices and at their client's pace.
+//! Hashes and snapshots of all keys. They are computed from a picture, in slices, at the client's pace.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use super::minor;
 use super::records::Header;
 use super::session::{Doing, Session};
 
-/// Changes that one turn looks at.
+/// The maximum number of changes that one turn visits.
 const VISITS: usize = 1_000;
-/// A snapshot goes out in pieces of so many bytes, and its checksum by itself.
+/// The size of a snapshot message. The checksum follows in a message of its own.
 const PIECE: usize = 32 << 10;
 const SUM: usize = 32;
-/// What can read a file of ours.
+/// The storage version of exported snapshots.
 const STORAGE: &str = "3.6.0";
 
-/// A walk over all that is kept.
+/// A hash or snapshot in progress: a walk over the retained history.
 pub struct Work {
     picture: Arc<Picture>,
     walk: Walk,
@@ -34,18 +34,18 @@ pub struct Work {
 
 enum What {
     Hash(HashKv, u64),
-    /// The first walk of a snapshot finds out where all will lie.
+    /// The first walk of a snapshot computes the file's layout.
     Plan(Box<Export>, Box<Plan>),
     Write(Box<Export>, Box<Writer>, u64),
-    /// For the moment between two stages.
+    /// A placeholder while the phase is being replaced.
     Nothing,
 }
 
-/// The buckets but for the keys'.
+/// The buckets before and after the key bucket.
 struct Export {
     before: Vec<(&'static str, Vec<Pair>)>,
     after: Vec<(&'static str, Vec<Pair>)>,
-    /// The bucket of the keys has begun.
+    /// Whether the writer has reached the key bucket.
     begun: bool,
 }
 
@@ -69,7 +69,7 @@ fn change_of<'a>(past: &Past<'a>) -> Change<'a> {
 }
 
 impl Work {
-    /// The hash of all keys as they were at a revision; 0: now.
+    /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
     pub fn hash(picture: &Arc<Picture>, revision: u64) -> Result<Work, Refusal> {
         let revision = picture.readable(revision)?;
         let hash = HashKv::new(compacted(picture), revision);
@@ -91,7 +91,7 @@ impl Work {
     }
 }
 
-/// `None`: nothing was ever compacted.
+/// The compaction revision, or `None` if there has been no compaction.
 fn compacted(picture: &Picture) -> Option<u64> {
     Some(picture.compacted()).filter(|revision| *revision > 0)
 }
@@ -151,7 +151,7 @@ fn role(name: &[u8], permissions: &[Permission]) -> Pair {
 }
 
 impl Session {
-    /// A slice of such work. True: it is done, and answered.
+    /// Runs one slice of a hash or snapshot. Returns true when the call has ended.
     pub(super) fn go_on_work(&mut self, cx: &mut Cx<'_>, stream: u32, work: &mut Work) -> bool {
         let Work { picture, walk, what } = work;
         match std::mem::replace(what, What::Nothing) {
@@ -251,7 +251,7 @@ impl Session {
         });
     }
 
-    /// Whether its client has read enough for the next slice.
+    /// Whether the client has read enough output for the next slice to run.
     pub(super) fn may_work(&mut self, cx: &Cx<'_>, stream: u32) -> bool {
         self.grpc().server.unsent_of(stream) + cx.out_len() <= UNREAD_MAX
     }

@@ -1,4 +1,4 @@
-//! What this door counts, and its numbers under etcd's names, so that etcd's dashboards and alerts show them.
+//! The door's metrics. They have etcd's names, so that etcd's dashboards and alerts work.
 
 use quorate_base::Nanos;
 use quorate_door::{Counted, Standing};
@@ -14,7 +14,7 @@ use super::status::Totals;
 use super::web::Web;
 use super::{VERSION, minor};
 
-/// gRPC's codes by their numbers, as its metrics spell them.
+/// The label values for gRPC status codes, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -36,22 +36,22 @@ const CODES: [&str; 17] = [
 ];
 
 counters!(
-    /// How one lane stands to its limits.
+    /// One lane's usage of its limits.
     Limits {
-        /// Calls under way.
+        /// Calls in progress.
         streams: Gauge,
-        /// Calls refused, since their connection had 10,000 under way.
+        /// Calls refused because their connection had 10,000 in progress.
         streams_refused: Total,
-        /// Watches of etcd's clients.
+        /// Watches of etcd clients.
         watches: Gauge,
-        /// Watches refused, since there were 10,000 on their connection or 200,000 on the lane.
+        /// Watches refused because there were 10,000 on their connection or 200,000 on the lane.
         watches_refused: Total,
-        /// Connections turned away, since there were too many from their address.
+        /// Connections refused because there were too many from their address.
         connections_refused: Total,
     }
 );
 
-/// How long calls take, as gRPC's own metrics are bounded: from five milliseconds to ten seconds.
+/// The latency buckets of gRPC's standard metrics, from 5 ms to 10 s.
 const BOUNDS: &[Nanos] = &[
     Nanos(5_000_000),
     Nanos(10_000_000),
@@ -70,19 +70,19 @@ const BOUNDS: &[Nanos] = &[
 #[derive(Debug)]
 pub struct Counts {
     calls: [Calls; METHODS.len()],
-    /// Bytes of messages, without what frames them.
+    /// Message bytes, excluding HTTP/2 framing.
     pub received: Counter,
     pub sent: Counter,
     pub limits: Limits,
-    /// Times that a leader was heard of that had not led before. The first lane sees them for its node.
+    /// Leader changes. The first lane counts them for the whole node.
     pub leaders: Counter,
 }
 
-/// Of one method.
+/// The counters of one method.
 #[derive(Debug)]
 struct Calls {
     started: Counter,
-    /// By the code with which they ended.
+    /// Finished calls, by status code.
     ended: [Counter; CODES.len()],
     took: Buckets,
 }
@@ -112,12 +112,12 @@ impl Counts {
 }
 
 impl Grpc {
-    /// Probes are no calls.
+    /// Whether the stream counts as a gRPC call. Probes and other pages do not.
     pub fn is_counted(&self, stream: u32) -> bool {
         self.web.get(&stream).is_none_or(Web::is_call)
     }
 
-    /// `now`: as of this round. `None`: the connection is gone, and how long the call would have taken with it.
+    /// Counts a finished call. `now` is `None` if the connection has closed, in which case no latency is recorded.
     pub fn count_end(&mut self, now: Option<Nanos>, stream: u32, code: u8) {
         if self.is_counted(stream)
             && let Some(call) = self.server.call(stream)
@@ -129,7 +129,7 @@ impl Grpc {
     }
 }
 
-/// How the node stood when it was asked.
+/// The node's state at the time of a scrape.
 #[derive(Debug)]
 pub struct Moment {
     has_leader: bool,
@@ -138,17 +138,17 @@ pub struct Moment {
     member: u64,
     applied: u64,
     revision: u64,
-    /// As `Query::Totals` has them.
+    /// This field and the following ones come from `Query::Totals`.
     compacted: u64,
     keys: u64,
     leases: u64,
-    /// Of all versions.
+    /// The size of all versions of all keys.
     bytes: u64,
     quota: u64,
 }
 
 impl Moment {
-    /// `totals`: what the state said.
+    /// `totals` is the realm's reply to `Query::Totals`.
     pub fn new(standing: &Standing, applied: u64, mut totals: &[u8]) -> Moment {
         let reply = Reply::take(&mut totals);
         let said = Totals::of(reply.map_or(&[], |reply| reply.body));
@@ -168,7 +168,7 @@ impl Moment {
         }
     }
 
-    /// The node's numbers.
+    /// Writes the node's gauges.
     pub fn write(&self, text: &mut Text) {
         let (member, minor) = (format!("{:x}", self.member), minor());
         let minor = minor.strip_suffix(".0").unwrap_or(&minor);
@@ -207,7 +207,7 @@ impl Moment {
     }
 }
 
-/// What was counted, over all lanes.
+/// Writes the counters of all lanes.
 pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
     let sum = |counter: &dyn Fn(&Counts) -> &Counter| -> u64 {
         lanes.iter().map(|lane| counter(lane).read()).sum()
@@ -255,7 +255,7 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
         let started = sum(&|lane| &lane.calls[at].started);
         text.named(Kind::Total, "grpc_server_started_total", "Calls that came.", &labels, started);
         if started == 0 {
-            continue; // Its codes would be most of the page.
+            continue; // Series for unused methods would fill most of the page.
         }
         let took = lanes.iter().map(|lane| &lane.calls[at].took);
         text.bounded("grpc_server_handling_seconds", "From a call's beginning to its end.", &labels, took);
@@ -268,8 +268,8 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
     }
 }
 
-/// What the house counts. This server has no backend beside its log: what is asked of its commits is how long a batch takes
-/// to be applied.
+/// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
+/// batch.
 pub fn write_house(text: &mut Text, house: &Counted) {
     let fsync = "What a batch waits for this node's disk.";
     text.buckets("etcd_disk_wal_fsync_duration_seconds", fsync, &house.disk);

@@ -1,4 +1,4 @@
-//! Calls that wait: for a permit, or for their client to read.
+//! Calls that wait for a permit, or for their client to read pending output.
 
 use quorate_door::watch::UNREAD_MAX;
 use quorate_door::{Cx, Level};
@@ -8,7 +8,7 @@ use super::ask::ask_picture;
 use super::session::{Doing, Grpc, Session};
 
 impl Session {
-    /// What was parked goes on, the oldest first.
+    /// Resumes parked calls, oldest first.
     pub(super) fn unpark(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         for _ in 0..self.grpc().parked.len() {
             let grpc = self.grpc();
@@ -23,7 +23,7 @@ impl Session {
             if matches!(call.doing, Doing::Long(_) | Doing::Work(_)) {
                 match self.may_work(cx, stream) {
                     true => self.wake(cx, stream),
-                    false => self.park(cx, stream), // It would come back at once, and keep a core busy.
+                    false => self.park(cx, stream), // Waking the call now would make it spin.
                 }
                 continue;
             }
@@ -34,7 +34,7 @@ impl Session {
         }
     }
 
-    /// The client of a long range reads again.
+    /// Resumes a long call after its client has read more output.
     fn wake(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let grpc = self.grpc();
         if let Some(call) = grpc.server.call(stream)
@@ -47,7 +47,7 @@ impl Session {
         grpc.long.push_back(stream);
     }
 
-    /// The next part of a range waits until its client has read the last.
+    /// Suspends a long call until its client has read the previous part.
     pub(super) fn park(&mut self, cx: &mut Cx<'_>, stream: u32) {
         self.grpc().parked.push_back(stream);
         cx.alarm_when_read();
@@ -55,12 +55,12 @@ impl Session {
 }
 
 impl Grpc {
-    /// Its client leaves so much unread on all streams together that no more is begun.
+    /// Whether the connection has too much unread output to start another call.
     pub fn is_crowded(&self, cx: &Cx<'_>) -> bool {
         self.server.unsent() + cx.out_len() > 4 * UNREAD_MAX
     }
 
-    /// What a call waits for that should have ended by now. `None`: it may take as long as it likes.
+    /// Explains why a call has timed out. Returns `None` for methods that may wait indefinitely.
     pub fn held_up_by(&mut self, stream: u32) -> Option<&'static str> {
         let has_answer = self.server.unsent_of(stream) > 0;
         let call = self.server.call(stream).filter(|call| !call.method.is_patient())?;

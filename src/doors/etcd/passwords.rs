@@ -1,5 +1,5 @@
-//! Passwords are hashed slowly on purpose, so somebody else does it: a thread that takes what the doors put here. It writes
-//! the page of metrics, too.
+//! The task queue of the password thread. Hashing is slow by design, so it must not run on an edge lane. The same thread renders
+//! the metrics page.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use quorate_observe::Text;
 
 use super::metrics::Moment;
 
-/// What is to be done, for whom: a lane and its number for it.
+/// A queued job, with the lane that submitted it and that lane's number for it.
 #[derive(Debug)]
 pub struct Task {
     lane: u8,
@@ -19,23 +19,23 @@ pub struct Task {
 
 #[derive(Debug)]
 pub enum What {
-    /// To keep.
+    /// Hashes a new password.
     Hash { password: Vec<u8> },
-    /// Whether this password has that hash.
+    /// Verifies a password against a stored hash.
     Check { password: Vec<u8>, hash: Vec<u8> },
-    /// The page of metrics.
+    /// Renders the metrics page.
     Page(Box<Moment>),
 }
 
-/// Writes what the door does not know of its node.
+/// Writes the node-wide metrics, to which a single lane has no access.
 pub type Page = Box<dyn Fn(&mut Text) + Send + Sync>;
 
-/// A hash, or a page; for a check the hash that was right, and nothing if none was.
+/// A job's result: the new hash, the verified hash or the page. `None` if the job failed or the password was wrong.
 pub type Hash = Option<Vec<u8>>;
 
-/// Shared by all lanes of a node and the thread.
+/// The queues between a node's lanes and its password thread.
 pub struct Passwords {
-    /// Of bcrypt: each one more takes twice as long.
+    /// The bcrypt cost. Each increment doubles the time of a hash.
     cost: u32,
     tasks: Mutex<VecDeque<Task>>,
     wake: Condvar,
@@ -49,7 +49,7 @@ struct Done {
     any: AtomicBool,
 }
 
-/// More wait for nobody: whoever tries passwords by the thousand is refused.
+/// The maximum length of the queue. Further logins are refused.
 const TASKS_MAX: usize = 1000;
 
 impl Passwords {
@@ -63,26 +63,26 @@ impl Passwords {
         }
     }
 
-    /// From now on this stands in the page of metrics.
+    /// Registers the writer of the node-wide metrics.
     pub fn show(&self, page: Page) {
         let _ = self.page.set(page);
     }
 
-    /// False: there is too much to do already.
+    /// Queues a job. Returns false if the queue is full.
     pub fn ask(&self, lane: u8, number: u64, what: What) -> bool {
         let mut tasks = self.tasks.lock().expect("nobody panics with it");
         if tasks.len() >= TASKS_MAX {
             return false;
         }
         match what {
-            What::Page(_) => tasks.push_front(Task { lane, number, what }), // It takes no time.
+            What::Page(_) => tasks.push_front(Task { lane, number, what }), // Fast, so it goes first.
             _ => tasks.push_back(Task { lane, number, what }),
         }
         self.wake.notify_one();
         true
     }
 
-    /// What is done for this lane.
+    /// Takes the finished jobs of a lane.
     pub fn take(&self, lane: u8) -> Vec<(u64, Hash)> {
         let done = &self.lanes[usize::from(lane)];
         if !done.any.swap(false, Ordering::Acquire) {
@@ -95,7 +95,7 @@ impl Passwords {
         self.lanes[usize::from(lane)].any.load(Ordering::Acquire)
     }
 
-    /// The thread's: waits for a task and does it. Returns the lane that is to be woken.
+    /// Waits for a job and runs it on the calling thread. Returns the lane to wake.
     pub fn work(&self) -> u8 {
         let mut tasks = self.tasks.lock().expect("nobody panics with it");
         while tasks.is_empty() {

@@ -1,48 +1,48 @@
-//! HTTP/1.1 on the port of gRPC: requests taken apart, responses put together; and WebSocket, into which one may turn.
+//! HTTP/1.1 on the gRPC port: reads requests, writes responses and upgrades to WebSocket.
 
 use quorate_wire::chunks::{self, Chunk, take_chunk};
 use quorate_wire::http1::{HEAD_MAX, HEADERS_MAX, Headers};
 use quorate_wire::websocket::{self, Socket, reason};
 
-/// A body: the largest message in base64, and what stands around it.
+/// The maximum body size: enough for the largest message in base64, plus its JSON.
 pub const BODY_MAX: usize = 4 << 20;
 
-/// One connection: it has one request at a time.
+/// The state of an HTTP/1.1 connection, which serves one request at a time.
 #[derive(Default)]
 pub struct Plain {
-    /// The connection ends with the response.
+    /// Whether to close the connection after the response.
     closes: bool,
-    /// The client speaks HTTP/1.0: it knows no chunks, and takes the connection to end unless it is told otherwise.
+    /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
     is_old: bool,
     /// A request whose body comes in chunks, as far as it has come.
     growing: Option<Box<Asked>>,
     /// The body was asked for by a client that waits for that.
     invited: bool,
-    /// It speaks WebSocket from now on: messages both ways, for one call.
+    /// Set after an upgrade to WebSocket. The connection then carries the messages of one call.
     pub socket: Option<Socket>,
-    /// The response under way comes in chunks.
+    /// Whether the current response is chunked.
     in_chunks: bool,
 }
 
-/// A request, in whichever version of HTTP it came.
+/// An HTTP/1.1 or HTTP/2 request that is not gRPC.
 #[derive(Debug, Default)]
 pub struct Asked {
     pub verb: String,
     pub target: String,
     pub token: Option<Vec<u8>>,
-    /// Of the web page that asks.
+    /// The `Origin` header.
     pub origin: Option<String>,
-    /// By which name this node is asked for, as far as a page of another site could have made it up.
+    /// The `Host` header of an HTTP/1.1 request, for the check against DNS rebinding.
     pub host: Option<String>,
     pub body: Vec<u8>,
 }
 
-/// What the front of the input is.
+/// The result of reading one request.
 pub enum Front {
-    /// Not a whole request, which has so many bytes, as far as is known.
+    /// The request is incomplete and needs at least this many bytes of input.
     Need(usize),
     Whole(Asked),
-    /// Nothing can be made of it, nor of what follows: the status, and why.
+    /// The request is invalid and the connection must close. Holds the status and the error text.
     Bad(u16, &'static str),
 }
 
@@ -113,7 +113,7 @@ impl Plain {
         }
     }
 
-    /// Begins a response. `length`: of what it holds; `None`: that comes in parts. `marks`: headers besides the usual ones.
+    /// Writes a response head. `length` is `None` for a streamed body. `marks` are additional headers.
     pub fn begin(
         &mut self,
         out: &mut Vec<u8>,
@@ -145,7 +145,7 @@ impl Plain {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Answers what is no request. The connection ends: where the next request begins is unknown.
+    /// Responds to an invalid request. The connection must close, because the start of the next request is unknown.
     pub fn refuse(&mut self, out: &mut Vec<u8>, status: u16, kind: &str, text: &str) {
         self.closes = true;
         self.begin(out, status, kind, Some(text.len()), &[]);
@@ -160,7 +160,7 @@ impl Plain {
         }
     }
 
-    /// True: the connection ends with the response.
+    /// Ends the response. Returns true if the connection must close.
     pub fn end(&mut self, out: &mut Vec<u8>) -> bool {
         match (&self.socket, self.in_chunks) {
             (Some(_), _) => websocket::put_close(out, reason::NORMAL, b""),
@@ -171,7 +171,7 @@ impl Plain {
     }
 }
 
-/// Headers that tell a browser which pages may read a response; none, if `origin` is empty.
+/// The CORS headers that allow `origin`, or none if it is empty.
 pub fn allowing(origin: String) -> Vec<(&'static str, String)> {
     if origin.is_empty() {
         return Vec::new();
@@ -183,8 +183,8 @@ pub fn allowing(origin: String) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Agrees to speak WebSocket. Browsers can send no token but among the names of protocols: that is returned. `None`: it
-/// cannot be agreed on.
+/// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
+/// the only header in which a browser can send one.
 fn upgrade(said: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
     let key = said.first("sec-websocket-key");
     if key.is_empty() || !said.has("connection", "upgrade") || !said.has("sec-websocket-version", "13") {

@@ -1,4 +1,4 @@
-//! Whether all is well: what load balancers, Kubernetes and gRPC's clients ask in three ways.
+//! Health checks: `/health`, `/livez` and `/readyz`.
 
 use quorate_door::{Cx, Standing};
 use quorate_wire::protobuf::{put_message, put_number, within};
@@ -7,14 +7,14 @@ use super::calls::Method;
 use super::grpc::{Refusal, code, refusal};
 use super::session::Session;
 
-/// `/health`, `/livez`, `/readyz`, or one check of these.
+/// A parsed health check request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Probe {
     checks: Vec<&'static str>,
-    /// Alarms that do not count.
+    /// The alarms to ignore.
     left_out: Vec<String>,
     is_verbose: bool,
-    /// It is answered in JSON.
+    /// Whether this is `/health`, which responds in JSON.
     is_health: bool,
 }
 
@@ -22,7 +22,7 @@ const LOCAL: &str = "serializable_read";
 const LINEAR: &str = "linearizable_read";
 const VOTES: &str = "non_learner";
 const LIVE: &[&str] = &[LOCAL];
-/// A node that finds its data damaged repairs it or stops: only an operator raises that alarm.
+/// Only an operator raises this alarm. A node that detects corruption repairs its data or stops.
 const CORRUPT: &str = "data_corruption";
 const READY: &[&str] = &[CORRUPT, LOCAL, LINEAR, VOTES];
 
@@ -51,12 +51,12 @@ impl Probe {
         Some(Probe { checks, left_out: Vec::new(), is_verbose, is_health: false })
     }
 
-    /// A quorum must confirm the read that it waits for.
+    /// Whether the probe needs a read that a quorum confirms.
     pub fn is_linearizable(&self) -> bool {
         self.checks.contains(&LINEAR)
     }
 
-    /// The status, what kind the text is, and the text. `alarms`: those that are raised, if the read has come through.
+    /// Returns the status, content type and body. `alarms` holds the active alarms, or is `None` if the read failed.
     pub fn answer(&self, alarms: Option<&[&str]>, standing: &Standing) -> (u16, &'static str, String) {
         let is_read = alarms.is_some();
         let alarms = alarms.unwrap_or_default();
@@ -93,12 +93,12 @@ impl Probe {
     }
 }
 
-/// The states that gRPC's health service knows.
+/// Values of `ServingStatus` in gRPC's health service.
 const SERVING: u64 = 1;
 const SERVICE_UNKNOWN: u64 = 3;
 
 impl Session {
-    /// `grpc.health.v1.Health`, which knows the server as a whole: the service without a name.
+    /// Serves `grpc.health.v1.Health`. The only known service is the empty name, which stands for the whole server.
     pub(super) fn ask_health(
         &mut self,
         cx: &mut Cx<'_>,
@@ -109,7 +109,7 @@ impl Session {
         let is_known = within(message, 1).is_empty();
         match method {
             Method::HealthWatch => {
-                // It goes on for as long as its client likes. Nothing changes while somebody is here to tell.
+                // The stream stays open. The status never changes while the server runs.
                 let state = if is_known { SERVING } else { SERVICE_UNKNOWN };
                 self.say(cx, stream, |out| put_number(out, 1, state));
             }

@@ -1,6 +1,6 @@
-//! `Range`: what is asked of the realm, and the response that is made of its records.
+//! Parses `RangeRequest` and encodes `RangeResponse`.
 //!
-//! The realm is asked in the order of keys only. Any other order is made here.
+//! The realm is always queried in key order. This module applies any other sort order.
 
 use std::cmp::Ordering;
 
@@ -11,12 +11,12 @@ use quorate_wire::protobuf::{Fields, fields, put_number};
 use super::grpc::{self, BAD_SORT, EMPTY_KEY, Refusal, TOO_LARGE, code, refusal};
 use super::records::put_record;
 
-/// The message ended where a field should.
+/// Fails if the iteration over `all` stopped at a malformed field.
 pub fn sound(all: &Fields<'_>) -> Result<(), Refusal> {
     if all.is_sound() { Ok(()) } else { Err(grpc::no_message(false, json::NO_MESSAGE)) }
 }
 
-/// A key as requests must have it.
+/// Rejects an empty or overlong key.
 pub fn check_key(key: &[u8]) -> Result<(), Refusal> {
     match key.len() {
         0 => Err(EMPTY_KEY),
@@ -25,7 +25,7 @@ pub fn check_key(key: &[u8]) -> Result<(), Refusal> {
     }
 }
 
-/// All of a `RangeRequest` but its keys.
+/// The fields of a `RangeRequest` other than `key` and `range_end`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Want {
     limit: i64,
@@ -42,7 +42,7 @@ pub struct Want {
 }
 
 const DESCEND: i64 = 2;
-/// What records are ordered by.
+/// Sort targets.
 mod by {
     pub const KEY: i64 = 0;
     pub const VERSION: i64 = 1;
@@ -51,10 +51,10 @@ mod by {
     pub const VALUE: i64 = 4;
 }
 
-/// The field of a request that says where the range ends. Without it one key is wanted.
+/// The field number of `range_end`. A request without it reads a single key.
 pub const END: u64 = 2;
 
-/// A request, taken apart and checked: its key, its end, the rest.
+/// Parses and validates a request. Returns its key, range end and options.
 pub fn parse(message: &[u8]) -> Result<(&[u8], &[u8], Want), Refusal> {
     let (mut key, mut end, mut want) = (&[][..], &[][..], Want::default());
     let mut all = fields(message);
@@ -90,7 +90,7 @@ impl Want {
         [self.min_mod, self.max_mod, self.min_create, self.max_create] != [0; 4]
     }
 
-    /// Why it cannot come as a stream.
+    /// Returns an error if `RangeStream` does not support these options.
     pub fn is_unfit(&self) -> Option<Refusal> {
         let text = match self.order {
             1 | DESCEND if self.target != by::KEY || self.order == DESCEND => {
@@ -102,14 +102,14 @@ impl Want {
         Some(refusal(code::UNIMPLEMENTED, text))
     }
 
-    /// Records at most; `None`: all.
+    /// The limit on records, if there is one.
     fn most(&self) -> Option<u32> {
         u32::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
-    /// The realm's form of it, for the first part.
+    /// Converts the options into the realm's bounds for the first part.
     pub fn bounds(&self) -> Bounds {
-        // One more than is wanted tells whether there are more. Without an order given the reference sorts just those.
+        // One extra record shows whether there are more. Without a sort order, etcd applies the limit before it sorts.
         let is_cut = self.target == by::KEY || self.order == 0 && !self.filters();
         let limit = self.most().filter(|_| is_cut).map_or(0, |most| most.saturating_add(1));
         let descends = self.target == by::KEY && self.order == DESCEND;
@@ -131,7 +131,7 @@ impl Want {
         }
     }
 
-    /// The same as a step of a transaction, which is carried out in one go, and where only 0 is the newest revision.
+    /// Converts the request into a transaction step. A step is never split, and only revision 0 means the newest.
     pub fn step(&self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
         let Bounds { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.bounds();
@@ -139,12 +139,12 @@ impl Want {
         ops::Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
     }
 
-    /// Records come in the order in which they are shown.
+    /// Whether the realm returns records in the order of the response.
     pub fn is_in_order(&self) -> bool {
         self.target == by::KEY
     }
 
-    /// Records at most that are shown.
+    /// The maximum number of records in the response.
     pub fn shown_max(&self) -> u64 {
         self.most().map_or(u64::MAX, u64::from)
     }
@@ -153,7 +153,7 @@ impl Want {
         self.count_only
     }
 
-    /// Appends the fields behind the header.
+    /// Appends the response fields that follow the header.
     pub fn put(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
         let most = self.most().map_or(usize::MAX, |most| most as usize);
         let mut more = false;

@@ -1,7 +1,7 @@
-//! Locks and elections as calls of their own: keys under a name, each with its holder's lease, of which the oldest counts.
+//! The Lock and Election services.
 //!
-//! Whoever wants in writes a key and waits for the one that is next older to go. Who gives up waiting, or loses the
-//! connection, has its key removed.
+//! Each contender creates a key under the name, attached to its lease, and waits until the next older key is deleted. The oldest
+//! key holds the lock or leads. If a waiting client cancels or disconnects, its key is deleted.
 
 use quorate_base::planted::{self, Bug};
 use quorate_door::{Cx, Level, Outcome};
@@ -22,10 +22,10 @@ use super::range::{check_key, sound};
 use super::records::{Header, put_record};
 use super::session::{Call, Doing, Session};
 
-/// The lease of a lock whose client has none: it ends by itself if it is not given back.
+/// The TTL of the lease that the door grants when the client supplies none.
 const LOCK_TTL_S: u64 = 60;
 
-/// A call that takes several steps.
+/// The state of a lock or election call.
 #[derive(Debug, Default)]
 pub struct Recipe {
     name: Vec<u8>,
@@ -34,15 +34,15 @@ pub struct Recipe {
     /// The caller's key, and its create revision once it is known.
     key: Vec<u8>,
     created: u64,
-    /// This call has created the key, and removes it if its caller gives up.
+    /// Whether this call created the key, and so must delete it on failure.
     is_creator: bool,
     stage: Stage,
-    /// The key that is waited for is watched under this number; 0: none is.
+    /// The number of the internal watch, or 0 if there is none.
     watch: u64,
-    /// Of a look at all keys in several parts: the newest of the older ones so far, and whether its own is there.
+    /// The newest key older than the caller's that the current scan has found. `is_there` is set when it finds the caller's key.
     older: Option<(u64, Vec<u8>)>,
     is_there: bool,
-    /// What an observer was last told: the leader's key and its revision.
+    /// The leader's key and mod revision that were last sent to an observer.
     told: (Vec<u8>, u64),
 }
 
@@ -55,7 +55,7 @@ enum Stage {
     Waiting,
 }
 
-/// A `LeaderKey`, or what a request has in its place.
+/// A parsed `LeaderKey`.
 #[derive(Debug, Default)]
 struct Leader {
     name: Vec<u8>,
@@ -83,14 +83,14 @@ fn leader(message: &[u8]) -> Result<Leader, Refusal> {
     Ok(leader)
 }
 
-/// One step, if the key was made at this revision; 0: if it is not there.
+/// A transaction that tests whether the key has the create revision `created`. 0 tests that the key is absent.
 pub(super) fn guarded(key: &[u8], created: u64, then: Vec<Step>, otherwise: Vec<Step>) -> Op {
     let (must_be, target) = (Must::Equal, Target::Create(created));
     let compares = vec![Compare { key: key.to_vec(), end: Vec::new(), must_be, target }];
     Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] })
 }
 
-/// All keys under a name.
+/// The range of all keys under a name.
 fn span(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     ([name, b"/"].concat(), [name, b"0"].concat())
 }
@@ -146,7 +146,7 @@ impl Session {
         Ok(Doing::Recipe(Box::new(recipe)))
     }
 
-    /// A write of a recipe is done.
+    /// Continues a call after its lease was granted or its key was written.
     pub(super) fn on_recipe_reply(
         &mut self,
         door: &mut Etcd,
@@ -180,7 +180,7 @@ impl Session {
         Ok(())
     }
 
-    /// The key of a call is written, or not. False: the call has ended.
+    /// Passes the outcome of a key's write to its call. Returns false if the call has already ended.
     pub(super) fn on_entered(
         &mut self,
         door: &mut Etcd,
@@ -202,7 +202,7 @@ impl Session {
         }
     }
 
-    /// A part of the keys under the name has come.
+    /// Handles one page of the keys under the name.
     pub(super) fn on_recipe_found(
         &mut self,
         door: &mut Etcd,
@@ -257,7 +257,7 @@ impl Session {
         Ok(())
     }
 
-    /// Who leads: told once, or whenever it is another or says something else.
+    /// Sends the current leader: once for `Leader`, and on every change of its key or value for `Observe`.
     fn on_leader(
         &mut self,
         door: &mut Etcd,
@@ -296,7 +296,7 @@ impl Session {
         Ok(())
     }
 
-    /// What is waited for is watched no more, since history was compacted, for one: it is looked at, and watched anew.
+    /// Handles the end of the internal watch, for example after a compaction. The call rescans and opens a new watch.
     pub(super) fn on_recipe_unwatched(&mut self, cx: &mut Cx<'_>, stream: u32) {
         if let Some(call) = self.grpc().server.call(stream)
             && let Doing::Recipe(recipe) = &mut call.doing
@@ -306,7 +306,7 @@ impl Session {
         self.wake_recipe(cx, stream);
     }
 
-    /// Something has happened to the key that is waited for.
+    /// Rescans the keys after a watched key has changed.
     pub(super) fn wake_recipe(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(call) = self.grpc().server.call(stream) else { return };
         cx.user = call.user;
@@ -320,7 +320,7 @@ impl Session {
 }
 
 impl Recipe {
-    /// Writes the caller's key, unless there is one of this lease already.
+    /// Creates the caller's key, unless the key for this lease already exists.
     fn enter(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) -> Result<(), Refusal> {
         self.key = [&self.name[..], format!("/{:x}", self.lease).as_bytes()].concat();
         self.stage = Stage::Entering;
@@ -333,13 +333,14 @@ impl Recipe {
         Step::Put(Put { key: self.key.clone(), value: self.value.clone(), lease: self.lease, flags: 0 })
     }
 
-    /// Its key is being written.
+    /// Whether the write of the caller's key is pending.
     fn waits(&self) -> bool {
         self.stage == Stage::Entering
     }
 }
 
-/// Asks for the keys under the name that are no newer than its own. The state that has told a change has it, too.
+/// Reads the keys under the name that are no newer than the caller's. After a watch event a local read suffices, because the
+/// local state produced the event.
 fn look(cx: &mut Cx<'_>, stream: u32, recipe: &Recipe, level: Level, from: Option<&[u8]>) {
     let (key, end) = span(&recipe.name);
     let flags = if recipe.created > 0 { flag::KEYS_ONLY } else { 0 };
@@ -349,7 +350,7 @@ fn look(cx: &mut Cx<'_>, stream: u32, recipe: &Recipe, level: Level, from: Optio
     });
 }
 
-/// The key that a call has created and leaves behind if it ends without an answer.
+/// The key to delete if this call ends without success.
 pub fn left_behind(call: &Call) -> Option<Leftover> {
     match &call.doing {
         Doing::Recipe(recipe) if recipe.is_creator => {

@@ -1,11 +1,11 @@
-//! Records of the `kv` realm as etcd's messages have them, and what stands in front of every response.
+//! Encodes response headers, key-value records and events.
 
 use quorate_base::ClusterId;
 use quorate_door::Standing;
 use quorate_realms::kv::ops::Record;
 use quorate_wire::protobuf::{bytes_len, number_len, put_bytes, put_message, put_number, put_varint};
 
-/// Who answers.
+/// The fields of a `ResponseHeader` that identify the responding member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     pub cluster: u64,
@@ -19,7 +19,7 @@ impl Header {
         Header { cluster, member: member_id(cluster, standing.me.0), term: standing.epoch.0 }
     }
 
-    /// `revision`: the state's, when it answered.
+    /// Appends the header. `revision` is the store's revision at the time of the reply.
     pub fn put(&self, out: &mut Vec<u8>, revision: u64) {
         put_message(out, 1, |out| {
             put_number(out, 1, self.cluster);
@@ -30,23 +30,23 @@ impl Header {
     }
 }
 
-/// A header within a transaction's responses.
+/// Appends the header of a response inside a transaction, which holds only the revision.
 pub fn put_revision(out: &mut Vec<u8>, revision: u64) {
     put_message(out, 1, |out| put_number(out, 3, revision));
 }
 
-/// A cluster's name among etcd's clients, never 0.
+/// The cluster id that etcd clients see. It is never 0.
 pub fn cluster_id(cluster: ClusterId) -> u64 {
     (cluster.0 as u64).max(1)
 }
 
-/// A member's name among etcd's clients: never 0, the same for as long as the cluster lives.
+/// The member id that etcd clients see. It is never 0 and is stable for the life of the cluster.
 pub fn member_id(cluster: u64, node: u8) -> u64 {
     let mixed = (cluster ^ u64::from(node)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ mixed >> 32).max(1)
 }
 
-/// A lease's id, also the one that is 0.
+/// Appends a lease id as field 2, unless it is 0.
 pub fn put_lease(out: &mut Vec<u8>, lease: u64) {
     if lease != 0 {
         out.push(2 << 3);
@@ -54,7 +54,7 @@ pub fn put_lease(out: &mut Vec<u8>, lease: u64) {
     }
 }
 
-/// `mvccpb.KeyValue`, as field `number`.
+/// Appends an `mvccpb.KeyValue` as field `number`.
 pub fn put_record(out: &mut Vec<u8>, number: u8, record: &Record<'_>) {
     let Record { key, value, modified, create, version, lease, .. } = *record;
     let numbers = number_len(create) + number_len(modified) + number_len(version) + number_len(lease);
@@ -68,7 +68,7 @@ pub fn put_record(out: &mut Vec<u8>, number: u8, record: &Record<'_>) {
     put_number(out, 6, lease);
 }
 
-/// The fields of `mvccpb.Event`. Returns their length without what was there before, which comes last.
+/// Appends the fields of an `mvccpb.Event`. Returns their length without `prev_kv`, which comes last.
 pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, before: Option<&Record<'_>>) -> usize {
     let start = out.len();
     if event.is_deletion() {

@@ -1,7 +1,7 @@
-//! Leases that their holders keep alive: renewed through the log, many with one command.
+//! Batches lease renewals and replicates them through the log.
 //!
-//! So a renewal that was acknowledged is known to every later leader, and none is acknowledged by a leader that was
-//! deposed. A command holds the renewals of all connections that have come since the last one; a lone one goes at once.
+//! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. A command holds all
+//! renewals that the lane has received since the previous command. On an idle lane, a renewal is proposed at once.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ use super::grpc::{self, TIMED_OUT};
 use super::records::{Header, put_lease};
 use super::session::Session;
 
-/// Between two commands at the least.
+/// The minimum interval between two commands.
 const PAUSE: Nanos = Nanos(40_000_000);
 
 #[derive(Clone, Copy, Debug)]
@@ -30,14 +30,14 @@ struct Renewal {
 #[derive(Debug, Default)]
 pub struct Renewals {
     next: Vec<Renewal>,
-    /// In commands that are under way, the oldest first.
+    /// The batches of the pending commands, oldest first.
     asked: VecDeque<Vec<Renewal>>,
-    /// Not before this.
+    /// The earliest time for the next command.
     rest: Nanos,
 }
 
 impl Renewals {
-    /// On behalf of `user`.
+    /// Adds a renewal on behalf of `user` to the next batch.
     pub fn ask(&mut self, conn: ConnId, stream: u32, lease: u64, user: u32) {
         self.next.push(Renewal { lease, user, conn, stream });
     }
@@ -77,7 +77,7 @@ impl Renewals {
 }
 
 impl Session {
-    /// A renewal has come through, or not. `ttl_s`: 0 if the lease is gone, `None` if nobody can tell.
+    /// Responds to a renewal. `ttl_s` is 0 if the lease does not exist, and `None` if the outcome is unknown.
     pub fn say_renewed(
         &mut self,
         cx: &mut Cx<'_>,
@@ -102,19 +102,19 @@ impl Session {
         self.end_renewals(cx, stream);
     }
 
-    /// Once its client has said all and has all answers, a stream of renewals is over.
+    /// Ends a keep-alive stream once the client has half-closed it and all renewals are answered.
     pub(super) fn end_renewals(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(call) = self.grpc().server.call(stream) else { return };
         if call.ended && call.renewing == 0 {
             if !self.grpc().web.contains_key(&stream) {
-                self.say_content(cx, stream, |_| {}); // Its headers, if nothing was said yet.
+                self.say_content(cx, stream, |_| {}); // Sends the headers if they are still missing.
             }
             self.end(cx, stream);
         }
     }
 }
 
-/// A command of the realm that needs what this door needs.
+/// A command for the `kv` realm that requires this door's feature level.
 pub fn write(kind: u8) -> Write {
     Write { realm: RealmId::Kv, kind, feature: super::LEVEL, principal: 0, session: 0, request: 0 }
 }

@@ -1,4 +1,4 @@
-//! etcd's messages as its gateway's JSON has them, and the paths that its calls have there.
+//! The schemas of etcd's messages, and the gateway's path for each method.
 
 use quorate_wire::json::Message;
 use quorate_wire::messages;
@@ -91,12 +91,12 @@ messages! {
     ROLE_REVOKE { 1 role text, 2 key bytes, 3 range_end bytes }
 }
 
-/// A call of the gateway: its method, what its request and its response are.
+/// A gateway route: the method and the schemas of its request and response.
 pub type Call = (Method, &'static Message, &'static Message);
 
 macro_rules! paths {
     ($($($path:literal)|+ => (Method::$Method:ident, $request:expr, $response:expr),)*) => {
-        /// By the path behind `/v3`.
+        /// Finds the route for a path under `/v3` or `/v3beta`.
         pub fn call(path: &str) -> Option<Call> {
             let path = ["/v3", "/v3beta"].iter().find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));
             Some(match path? {
@@ -105,7 +105,7 @@ macro_rules! paths {
             })
         }
 
-        /// What a method's messages are, if the gateway has it.
+        /// The request schema of a method, if the gateway serves that method.
         pub fn request(method: Method) -> Option<&'static Message> {
             Some(match method {
                 $(Method::$Method => $request,)*

@@ -1,5 +1,4 @@
-//! The etcd door of a whole node: its keys, what bounds the keys that it shares with the native door, and what its lanes
-//! share.
+//! The node-wide part of the etcd door: its settings and the state that its lanes share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -55,27 +54,27 @@ impl TryFrom<String> for History {
 }
 
 keys! {
-    /// What an operator says to the etcd door.
+    /// The settings of the etcd door.
     pub struct Args {
-        /// Where etcd's clients are listened for, or off [default: off; 127.0.0.1:2379 and up in `quorate dev`]
+        /// The address to listen on for etcd clients, or off [default: off; 127.0.0.1:2379 and up in `quorate dev`]
         pub etcd: Listen,
-        /// Bytes that all versions of all keys may have, such as 2G, 0 for any number: who would exceed it is refused, and the
-        /// alarm NOSPACE raised. This and --etcd-keep hold for the whole cluster, as the last node that was started with either
-        /// has them [default: 0]
+        /// The maximum size of all versions of all keys, such as 2G, or 0 for no limit. A write that would exceed it fails and
+        /// raises the NOSPACE alarm. This flag and --etcd-keep apply to the whole cluster: the last node started with either one
+        /// sets both [default: 0]
         pub etcd_quota: Size,
         /// How much history of the keys is kept before the leader compacts it: a time such as 10h, 30m or 5s, a number of
         /// revisions, `all`, or `budget`, which is half a gigabyte [default: all with a quota, else budget]
         pub etcd_keep: History,
-        /// Connections of etcd's clients from one address, 0 for any number [default: 1000, or any number on loopback]
+        /// The maximum number of etcd connections from one address, or 0 for no limit [default: 1000, no limit on loopback]
         pub etcd_per_address: u32,
-        /// What etcd's clients get for their password: `simple` tokens, or `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`
-        /// [default: simple]
+        /// The kind of token that etcd clients receive at login: `simple`, or
+        /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` [default: simple]
         pub etcd_auth_token: String,
     }
 }
 
 impl Args {
-    /// `None`: it stays as the cluster has it. With a quota nothing is compacted that nobody wants compacted.
+    /// Returns `None` to keep the cluster's current settings. A quota disables automatic compaction by default.
     fn allowance(&self) -> Option<Allowance> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let usual = if quota > 0 { Keep::All } else { Keep::Budget };
@@ -88,7 +87,7 @@ impl Args {
     }
 }
 
-/// What signs and reads tokens, if not the cluster itself.
+/// Loads the JWT keys.
 fn jwt(options: &TokenOptions, host: &Host) -> Result<Jwt, String> {
     let read = |file: &Option<PathBuf>| file.as_deref().map(host.read).transpose();
     let (public, private) = (read(&options.public)?, read(&options.private)?);
@@ -99,7 +98,7 @@ pub struct Server {
     config: Arc<Config>,
     addresses: Arc<Addresses>,
     passwords: Arc<Passwords>,
-    /// Of each lane.
+    /// The counters of each lane.
     counts: Mutex<Vec<Arc<Counts>>>,
 }
 
@@ -111,7 +110,7 @@ impl quorate_door::Server for Server {
     fn check(args: &Args, node: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
         let at = args.etcd.and_then(Listen::at);
         let url = at.map(|at| {
-            // Nobody can dial "any address": the one that peers are told is this host's.
+            // Clients cannot dial a wildcard address, so advertise the IP of the peer address.
             let ip = node.peer.filter(|_| at.ip().is_unspecified()).map_or(at.ip(), |peer| peer.ip());
             let scheme = if node.in_tls { "https" } else { "http" };
             format!("{scheme}://{}", SocketAddr::from((ip, at.port())))
@@ -150,7 +149,7 @@ impl quorate_door::Server for Server {
         door
     }
 
-    /// The house's numbers stand in etcd's own page of metrics, by the names that its dashboards and alerts look for.
+    /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
     fn count(&self, house: &Arc<Counted>) {
         let (house, lanes) = (house.clone(), self.counts.lock().expect("nobody panics with it").clone());
         self.passwords.show(Box::new(move |text| {
@@ -160,7 +159,7 @@ impl quorate_door::Server for Server {
         }));
     }
 
-    /// Hashes passwords, which takes long on purpose.
+    /// The thread that hashes passwords.
     fn worker(&self) -> Option<Worker> {
         let passwords = self.passwords.clone();
         Some(Worker { name: "passwords", work: Box::new(move || passwords.work()) })

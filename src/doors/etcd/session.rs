@@ -29,26 +29,26 @@ use super::watch::{OF_WATCHES, Told};
 use super::web::Web;
 use super::{Etcd, v2};
 
-/// A client's message at most, as the reference has it: what a request may have, and half a megabyte.
+/// The maximum size of a received message. As in etcd, this is the request limit plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
-/// A call that has got nowhere for so long is told so.
+/// The server's timeout for a unary call.
 const PATIENCE: Nanos = Nanos(7_000_000_000);
-/// The read that a probe waits for.
+/// Token bit: the read belongs to a probe or a metrics scrape.
 pub(super) const PROBE: u64 = 1 << 33;
 
-/// How long the first bytes wait for the cluster to agree on what this door needs, and how often that is looked at.
+/// How long a new connection waits for the cluster to reach this door's feature level, and how often it checks.
 const AGREEMENT: Nanos = Nanos(5_000_000_000);
 const AGREEMENT_LOOK: Nanos = Nanos(20_000_000);
-/// Whoever has asked for a server with a leader is told after so long without one.
+/// Calls that require a leader fail after this long without one.
 const LEADERLESS: Nanos = Nanos(3_000_000_000);
 
-/// Small, until it is known what its client speaks: there are many idle ones.
+/// One client connection. It stays small until the first bytes arrive, because many connections are idle.
 pub struct Session {
     pub(super) from: IpAddr,
     since: Nanos,
     pub(super) watching: Watching,
     pub(super) by: Option<Box<Certified>>,
-    /// At some there are only pages for probes and metrics.
+    /// The listener that accepted the connection. Some listeners serve only probes and metrics.
     pub(super) at: Listener,
     talk: Talk,
 }
@@ -58,72 +58,72 @@ enum Talk {
     Known(Box<Grpc>),
 }
 
-/// What a connection has that has said something.
+/// The state of a connection whose protocol is known.
 pub(super) struct Grpc {
-    /// It speaks HTTP/1.1: its calls are streams here, too, but never on the wire.
+    /// Set for HTTP/1.1. Its requests also get streams in `server`, but these never appear on the wire.
     pub plain: Option<Plain>,
     pub server: Server<Call>,
-    /// Streams that speak HTTP without gRPC.
+    /// The streams that carry plain HTTP instead of gRPC.
     pub web: BTreeMap<u32, Web>,
-    /// The newest stream of a connection in HTTP/1.1.
+    /// The stream id of the latest HTTP/1.1 request.
     pub last: u32,
     /// Streams whose work waits for a permit, or for their client to read.
     pub parked: VecDeque<u32>,
     pub told: Told,
-    /// Streams with long ranges that can go on.
+    /// Streams whose long range, hash or snapshot is ready to continue.
     pub long: VecDeque<u32>,
-    /// When calls are looked at for having taken too long.
+    /// The time of the next check for timeouts.
     pub alarm: Nanos,
     leaderless_since: Nanos,
     pub counts: Arc<Counts>,
 }
 
-/// One call.
+/// The state of one call.
 pub(super) struct Call {
     pub method: Method,
     pub since: Nanos,
     until: Nanos,
-    /// Its client has set that time.
+    /// Whether the client chose the deadline `until`.
     is_clients: bool,
     has_leader: bool,
-    /// Its response has headers.
+    /// Whether the response headers have been sent.
     begun: bool,
-    /// The client's messages may be in gzip.
+    /// Whether the client may compress messages with gzip.
     is_packed: bool,
-    /// On whose behalf; 0: nobody's. A token whose user is not known yet holds up all that the client says.
+    /// The authenticated user, or 0. While `token` awaits its lookup, all input of the call is buffered.
     pub user: u32,
     pub token: Option<Vec<u8>>,
-    /// The client has ended its side meanwhile.
+    /// Whether the client has half-closed the stream.
     pub ended: bool,
-    /// Renewals that are not answered.
+    /// The number of pending renewals.
     pub renewing: u32,
-    /// Of a stream of watches: the next id that it gives itself.
+    /// The next watch id to assign on a watch stream.
     pub next_id: i64,
-    /// What has come of a message that is not whole; then the request, if its answer needs it.
+    /// An incomplete message. Later holds the request, if building the response needs it.
     pub message: Vec<u8>,
     pub doing: Doing,
 }
 
-/// How far a call is.
+/// The progress of a call.
 pub(super) enum Doing {
-    /// The client has not said all, or goes on saying more.
+    /// The call awaits more input.
     Listening,
-    /// Its request is whole and waits for a permit.
+    /// The request is complete and waits for a permit, or for the client to read.
     Parked,
-    /// The realm has been asked, and one reply makes the response.
+    /// The call awaits one reply from the realm.
     Asked,
-    /// The same of one key.
+    /// The call awaits the read of a single key.
     Get(Want),
-    /// The same of a transaction that puts a key if it has not changed, or gets it.
+    /// The call awaits a transaction that puts a key if it is unchanged, and reads it otherwise.
     Guarded,
-    /// A range whose first part tells whether there are more.
+    /// The call awaits the first part of a range.
     Range(Want),
     Long(Box<Long>),
     Work(Box<Work>),
     Recipe(Box<Recipe>),
-    /// Who calls may do it, and what members have announced is asked for.
+    /// The caller has passed the permission check. The call awaits the members' announcements.
     Permitted,
-    /// The leader has been asked to change the members.
+    /// The call awaits the leader's verdict on a membership change.
     Changing(Box<Changing>),
 }
 
@@ -133,7 +133,7 @@ impl Session {
         Session { from, since, watching: Watching::default(), by, at, talk: Talk::Unknown }
     }
 
-    /// Calls come here, and who calls has said something.
+    /// The connection's state. Panics if no bytes have arrived yet.
     pub(super) fn grpc(&mut self) -> &mut Grpc {
         let Talk::Known(grpc) = &mut self.talk else { unreachable!("a call before the first byte") };
         grpc
@@ -141,7 +141,7 @@ impl Session {
 
     pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
         if let Talk::Unknown = self.talk {
-            // A new cluster agrees within a moment. One whose members are replaced one by one takes its time.
+            // A new cluster reaches the level quickly. A rolling upgrade takes longer, so the wait is bounded.
             if cx.standing().level < super::LEVEL && cx.now.since(self.since) < AGREEMENT {
                 cx.alarm(cx.now.plus(AGREEMENT_LOOK));
                 return Taken { bytes: 0, stop: Stop::Session };
@@ -162,7 +162,7 @@ impl Session {
             match self.grpc().server.next::<Request>(&mut rest, cx.out()) {
                 Ok(Event::Need(bytes)) => break Stop::Frame(bytes),
                 Ok(Event::Request { stream, mut head, end }) => match head.as_http() {
-                    // There is no such page.
+                    // This listener serves no gRPC: respond with 404.
                     None if !self.has_calls() => self.on_head(door, cx, stream, Asked::default(), end),
                     None => {
                         self.on_request(door, cx, stream, head, end);
@@ -182,7 +182,7 @@ impl Session {
                 }
                 Ok(Event::Content { stream, bytes, end }) => self.on_content(door, cx, stream, bytes, end),
                 Ok(Event::Reset { stream }) => self.forget(door, cx, stream),
-                Ok(Event::Window) => has_room = true, // Once for all of them: there may be a thousand.
+                Ok(Event::Window) => has_room = true, // Flush once after the loop: there may be many updates.
                 Ok(Event::Refused) => door.counts.limits.streams_refused.add(1),
                 Err(fault) => {
                     self.grpc().server.say_goodbye(&fault, cx.out());
@@ -256,7 +256,7 @@ impl Session {
 
     pub(super) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let grpc = self.grpc();
-        // Soon, not at once: others have their turn in between.
+        // Long calls continue in the next turn, so that other connections can run.
         cx.alarm(if grpc.long.is_empty() { grpc.alarm.min(grpc.told.due()) } else { cx.now });
     }
 
@@ -276,7 +276,7 @@ impl Session {
         }
         let (method, is_stream, is_packed) = (call.method, call.method.is_stream(), call.is_packed);
         if !matches!(call.doing, Doing::Listening) {
-            return; // It has been asked; only the end was missing.
+            return; // The request is already running. Only the end of the stream was missing.
         }
         let mut kept = std::mem::take(&mut call.message);
         if !kept.is_empty() {
@@ -316,11 +316,11 @@ impl Session {
                 call.ended = true;
                 self.end_renewals(cx, stream);
             }
-            _ => {} // Who says no more goes on listening.
+            _ => {} // A half-closed stream still receives responses.
         }
     }
 
-    /// A whole message. That of a unary call waits if there is no permit, or more to read than its client reads.
+    /// Handles a complete message. A unary call is parked if there is no permit or too much unread output.
     pub(super) fn on_message(
         &mut self,
         door: &mut Etcd,
@@ -330,7 +330,7 @@ impl Session {
         message: &[u8],
     ) {
         let grpc = self.grpc();
-        // Each list that has begun keeps a picture of the keys.
+        // Each long range in progress holds a picture of the keys.
         let has_lists = grpc.long.len() >= LISTS_MAX && method == Method::Range;
         let is_crowded = grpc.is_crowded(cx) || has_lists && !within(message, range::END).is_empty();
         if !method.is_stream() && (is_crowded || !cx.admits()) {
@@ -353,7 +353,7 @@ impl Session {
         }
     }
 
-    /// What waits in the streams goes out, as far as its client's windows let it, and whoever waited for that goes on.
+    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that waited for room.
     fn pump(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let room = room(cx);
         if self.grpc().server.pump(room, cx.out()) {
@@ -365,7 +365,7 @@ impl Session {
         door.watches.go_on(self, cx);
     }
 
-    /// A message of a stream's response.
+    /// Sends one response message.
     pub(super) fn say(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         if self.grpc().web.contains_key(&stream) {
             let mut message = Vec::new();
@@ -375,7 +375,7 @@ impl Session {
         self.say_content(cx, stream, |out| grpc::put(out, write));
     }
 
-    /// Messages in their frames, or parts of one.
+    /// Sends framed messages or a part of one, preceded by the response headers if necessary.
     pub(super) fn say_content(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let grpc = self.grpc();
         let Some(call) = grpc.server.call(stream) else { return };
@@ -385,7 +385,7 @@ impl Session {
         self.send(cx, stream, write);
     }
 
-    /// Content behind a response's headers.
+    /// Sends body bytes. The response headers must have been sent.
     pub(super) fn send(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let (room, grpc, mut sent) = (room(cx), self.grpc(), 0);
         grpc.server.send(stream, room, cx.out(), |out| {
@@ -399,7 +399,7 @@ impl Session {
         }
     }
 
-    /// The one message of a unary call, and its end.
+    /// Sends the response of a unary call and ends the call.
     pub(super) fn respond(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         self.say(cx, stream, write);
         self.end(cx, stream);
@@ -428,7 +428,7 @@ impl Session {
         grpc.server.finish(stream, &trailers, cx.out());
     }
 
-    /// The client has given a call up.
+    /// Cleans up after the client has cancelled a call.
     pub(super) fn forget(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
         self.abandon(door, cx, stream);
         let grpc = self.grpc();
@@ -437,13 +437,13 @@ impl Session {
         grpc.web.remove(&stream);
     }
 
-    /// What the client has said, or left unsaid, ends the call.
+    /// Releases a call's resources and ends it with an error.
     pub(super) fn fail(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, refused: &Refusal) {
         self.abandon(door, cx, stream);
         self.refuse(cx, stream, refused);
     }
 
-    /// Nobody waits for a call any more: its watches end, and what it has written for itself is removed.
+    /// Cancels a call's watches and deletes its lock or election key.
     fn abandon(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
         self.end_watches(door, stream);
         self.wait_no_more(door, cx.conn, stream);
@@ -454,7 +454,7 @@ impl Session {
         }
     }
 
-    /// The connection has ended. Returns the keys that its calls leave behind.
+    /// Cleans up after the connection has closed. Returns the lock and election keys to delete.
     pub fn leave(&mut self, waits: &mut v2::Waits, conn: ConnId) -> Vec<Leftover> {
         let Talk::Known(grpc) = &mut self.talk else { return Vec::new() };
         let waiters = grpc.web.iter_mut().filter_map(|(stream, web)| web.v2()?.waiter(conn, *stream));
@@ -523,7 +523,7 @@ impl Session {
         self.set_alarm(cx);
     }
 
-    /// Calls whose time is over, and those that want a leader when there has been none for long.
+    /// Fails calls that have passed their deadline, and calls that require a leader if there has been none for too long.
     fn end_the_late(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let (now, grpc) = (cx.now, self.grpc());
         let is_lost = now.since(grpc.leaderless_since) >= LEADERLESS && !cx.serving;
@@ -584,7 +584,7 @@ impl Grpc {
     }
 }
 
-/// Bytes that may go out before the client has read what is there.
+/// The number of bytes that may still be added to the connection's output.
 fn room(cx: &Cx<'_>) -> usize {
     (2 * UNREAD_MAX).saturating_sub(cx.out_len())
 }

@@ -1,4 +1,4 @@
-//! What operators look at and set: status, alarms, allowance and downgrades.
+//! Status, alarms, quota and downgrades.
 
 use quorate_door::{Cx, Write};
 use quorate_realms::kv::ops::{self, Alarm, Allowance, Maintain, alarm};
@@ -11,10 +11,10 @@ use super::records::{Header, member_id};
 use super::session::Session;
 use super::{VERSION, minor, renewals};
 
-/// Kinds of alarms by their names.
+/// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];
 
-/// The realm's totals, as `ops` lays them out.
+/// A view of the reply to `Query::Totals`. `ops` documents the layout.
 pub struct Totals<'a>(&'a [[u8; 8]]);
 
 impl<'a> Totals<'a> {
@@ -24,7 +24,7 @@ impl<'a> Totals<'a> {
         Totals(body.as_chunks().0)
     }
 
-    /// 0 if an older state did not say it.
+    /// Returns word `at`, or 0 if the reply is shorter.
     pub fn word(&self, at: usize) -> u64 {
         self.0.get(at).map_or(0, |word| u64::from_le_bytes(*word))
     }
@@ -33,7 +33,7 @@ impl<'a> Totals<'a> {
         alarms(self.0.get(Totals::WORDS..).unwrap_or_default())
     }
 
-    /// What the raised alarms are called.
+    /// The names of the active alarms.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.alarms()
             .filter_map(|alarm| ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name))
@@ -48,7 +48,7 @@ fn alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
     words.as_chunks().0.iter().map(alarm)
 }
 
-/// Bounds the keys as this node's operator wants it.
+/// Proposes this node's quota and history retention for the cluster.
 pub fn allow(cx: &mut Cx<'_>, allowance: Allowance) {
     let allowance = Allowance { member: Header::of(cx.standing()).member, ..allowance };
     maintain(cx, ops::ITSELF, 0, &Maintain::Allow(allowance));
@@ -59,7 +59,7 @@ pub fn maintain(cx: &mut Cx<'_>, user: u32, token: u64, asked: &Maintain) {
     cx.write(&write, token, |out| out.extend_from_slice(&payload));
 }
 
-/// What an `AlarmRequest` or a `DowngradeRequest` asks of the realm.
+/// Translates an `AlarmRequest` or a `DowngradeRequest` into the realm's operation.
 pub fn parse(method: Method, message: &[u8]) -> Result<Maintain, Refusal> {
     let [action, member, kind] = [1, 2, 3].map(|field| number_in(message, field));
     match (method, action) {
@@ -78,7 +78,7 @@ pub fn parse(method: Method, message: &[u8]) -> Result<Maintain, Refusal> {
     }
 }
 
-/// Major and minor version: `3.6`, or `3.6.0` and what may stand behind it.
+/// Parses the major and minor version from `3.6`, or from `3.6.0` with an optional suffix.
 fn release(text: &str) -> Option<(u64, u64)> {
     let numbers = text.split(['-', '+']).next()?;
     let all: Vec<u64> = numbers.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
@@ -89,7 +89,7 @@ fn release(text: &str) -> Option<(u64, u64)> {
     }
 }
 
-/// What the realm has made of it. `body`: of its reply.
+/// Appends the fields of an `AlarmResponse` or a `DowngradeResponse`. `body` is that of the realm's reply.
 pub fn put_maintained(out: &mut Vec<u8>, method: Method, body: &[u8]) {
     if method == Method::Downgrade {
         return put_bytes(out, 2, minor().trim_end_matches(".0").as_bytes());
@@ -103,7 +103,7 @@ pub fn put_maintained(out: &mut Vec<u8>, method: Method, body: &[u8]) {
 }
 
 impl Session {
-    /// How this member is.
+    /// Responds to a `Status` call.
     pub(super) fn on_totals(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> Result<(), Refusal> {
         let reply = sound_reply(bytes)?;
         let totals = Totals::of(reply.body);

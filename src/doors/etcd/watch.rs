@@ -1,4 +1,4 @@
-//! The watches of one connection, in etcd's words: many on a stream, each with an id of its own there.
+//! The Watch service. One stream carries many watches, each with an id that is unique on that stream.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,34 +17,35 @@ use super::records::{Header, put_event};
 use super::session::Session;
 use super::{Etcd, ask, grpc};
 
-/// A response that may come in parts has no more than this in one.
+/// The maximum size of a fragment of a watch response.
 const PART: usize = 2 << 20;
 
-/// What a read of the totals is for: bits of its token, above a watch's number or a stream's.
+/// Token bits that give the purpose of a totals query. With `COMPACTED`, the low bits hold a watch number.
 const COMPACTED: u64 = 1 << 62;
 const TICK: u64 = 1 << 61;
 const SAY: u64 = 1 << 60;
 pub(super) const OF_WATCHES: u64 = COMPACTED | TICK | SAY;
 
-/// What a connection's clients know of their watches.
+/// The watches of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Told {
-    /// By number.
+    /// The watches, by their number within the connection.
     all: BTreeMap<u64, One>,
-    /// Numbers by stream and id.
+    /// Watch numbers, by stream and watch id.
     ids: BTreeMap<(u32, i64), u64>,
     next: u64,
-    /// When those that want it are told that nothing has happened; 0: nobody wants it.
+    /// The time of the next progress notification, or 0 if no watch wants one.
     tick: Nanos,
-    /// What waits for the state's revision, which it names: so replies keep their order, among each other and with events.
+    /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.
     words: VecDeque<Word>,
 }
 
 #[derive(Debug)]
 enum Word {
-    /// The end of a watch.
+    /// A watch was cancelled or refused.
     Last { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
-    /// How far a stream is, if all its watches are: those up to this number, and those that were opened since.
+    /// A progress response. It is sent only if the stream's watches are up to date: those numbered up to `upto`, and those
+    /// confirmed since.
     Progress { stream: u32, upto: u64 },
 }
 
@@ -56,13 +57,13 @@ struct One {
     no_deletions: bool,
     in_parts: bool,
     progress: bool,
-    /// Its client was told that it is there.
+    /// Whether the `created` response has been sent.
     opened: bool,
-    /// It is a recipe's own: nobody is told, the recipe goes on.
+    /// Whether the watch is internal: its events wake a lock or election call instead of going to the client.
     wakes: bool,
-    /// Nothing was told since the last tick.
+    /// Whether no event has been sent since the last progress tick.
     is_quiet: bool,
-    /// Events of a revision that has not come whole.
+    /// The buffered events of an incomplete revision.
     held: Vec<u8>,
 }
 
@@ -81,7 +82,7 @@ impl Told {
     }
 }
 
-/// `WatchResponse`: header, id, then what `write` appends.
+/// Appends a `WatchResponse`: the header, the id, and the fields that `write` appends.
 fn put_response(
     out: &mut Vec<u8>,
     header: &Header,
@@ -143,7 +144,7 @@ impl One {
 
 impl Session {
     pub(super) fn on_watch_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
-        // Of a oneof the last arm counts.
+        // The last field of a oneof wins.
         let arm = fields(message).filter(|(number, _)| (1..=3).contains(number)).last();
         match arm {
             Some((1, create)) => self.create_watch(door, cx, stream, parse(create.bytes())),
@@ -212,7 +213,7 @@ impl Session {
         }
     }
 
-    /// Watches for a recipe what changes behind `revision`. Returns the watch's number.
+    /// Opens an internal watch for changes after `revision`. Returns its number.
     pub(super) fn watch_for(
         &mut self,
         door: &mut Etcd,
@@ -244,7 +245,7 @@ impl Session {
         ask_totals(cx, SAY);
     }
 
-    /// A stream is gone, and its watches with it.
+    /// Cancels all watches of a stream.
     pub(super) fn end_watches(&mut self, door: &mut Etcd, stream: u32) {
         let of_stream = (stream, i64::MIN)..=(stream, i64::MAX);
         let numbers: Vec<u64> = self.grpc().told.ids.range(of_stream).map(|(_, number)| *number).collect();
@@ -254,7 +255,7 @@ impl Session {
         }
     }
 
-    /// The time for those that want to hear that nothing has happened.
+    /// Starts the periodic progress notifications if they are due.
     pub(super) fn on_tick(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
         let told = &mut self.grpc().told;
         if told.due() > cx.now {
@@ -267,7 +268,7 @@ impl Session {
         }
     }
 
-    /// The totals that a watch, or a stream of them, has asked for.
+    /// Sends the watch responses that waited for the current revision or the compaction revision.
     pub(super) fn on_totals_of_watches(
         &mut self,
         door: &Etcd,
@@ -297,7 +298,7 @@ impl Session {
                     });
                 }),
                 Some(Word::Progress { stream, upto }) => {
-                    // Its client takes it for all watches that it has been told of, also since it asked.
+                    // The client applies the revision to all confirmed watches, including those confirmed after its request.
                     let told = &self.grpc().told;
                     let is_meant = |number: &u64| *number <= upto || told.all[number].opened;
                     let ids = told.ids.range((stream, i64::MIN)..=(stream, i64::MAX));
@@ -325,7 +326,7 @@ impl Session {
         }
     }
 
-    /// Events, each with its length in front, as one response, or as several if its client takes them so.
+    /// Sends encoded events as one response, or in fragments if the client allows them.
     fn say_changes<'a>(
         &mut self,
         cx: &mut Cx<'_>,
@@ -360,7 +361,7 @@ impl Session {
     }
 }
 
-/// The answer comes behind every change that it knows of.
+/// Queries the totals. The reply arrives after the events of all revisions that it covers.
 fn ask_totals(cx: &mut Cx<'_>, token: u64) {
     cx.user = ops::ITSELF;
     ask::ask_totals(cx, Level::Local, token);
@@ -373,7 +374,7 @@ impl Watcher for Session {
         &mut self.watching
     }
 
-    /// A slow reader of one stream holds up that stream alone.
+    /// A slow reader of one stream blocks only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool {
         let grpc = self.grpc();
         let stream = || grpc.told.all.get(&number).map_or(0, |one| one.stream);
@@ -422,7 +423,7 @@ impl Watcher for Session {
             }
         }
         if slice.sub > 0 && !planted::is(Bug::SplitRevision) {
-            one.held = held; // The rest of that revision comes first: none is ever split.
+            one.held = held; // Wait for the remaining events: a revision is never split.
             return;
         }
         self.say_changes(cx, number, slice.revision, fields(&held).map(|(_, event)| event.bytes()));

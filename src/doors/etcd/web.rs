@@ -1,7 +1,6 @@
-//! What is asked by HTTP without gRPC, in either version of it: the gateway, where calls and their messages are JSON; and
-//! what probes and Prometheus ask.
+//! Plain HTTP/1.1 and HTTP/2 requests: the JSON gateway, probes and metrics.
 //!
-//! Such a request is a call like others, with a `Web` beside it that says how its messages are read and written.
+//! Each request is an ordinary call, with an additional `Web` that determines how its messages are read and written.
 
 use quorate_base::host_of;
 use quorate_door::{Cx, Level, Stop, Taken};
@@ -27,32 +26,32 @@ use super::{CALLS, CALLS_CLEAR, Config, Etcd, VERSION, minor};
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
-/// How a request of HTTP is answered.
+/// The state of a plain HTTP request.
 pub(super) struct Web {
     what: What,
-    /// What has come of its body, where that is not whole.
+    /// The part of the body received so far.
     body: Vec<u8>,
-    /// Only the response's headers are wanted.
+    /// Whether this is a HEAD request.
     is_bare: bool,
-    /// Headers that its response has besides the usual ones.
+    /// Additional response headers.
     marks: Vec<(&'static str, String)>,
 }
 
 enum What {
-    /// At once: the status, what kind the text is, and the text.
+    /// An immediate response: status, content type and body.
     Say(u16, &'static str, String),
-    /// Once the state has said a word.
+    /// A health check, answered after a read of the totals.
     Probe(Probe),
-    /// The same.
+    /// The metrics page, rendered after a read of the totals.
     Metrics,
-    /// `begun`: the response has headers. `said`: the one message of one that is no stream.
+    /// A gateway call. `begun` is set once the headers are sent. `said` holds a unary response until the call ends.
     Call { call: Call, begun: bool, said: Option<Value> },
-    /// Of etcd's API of version 2.
+    /// A request of the v2 API.
     V2(Box<V2>),
 }
 
 impl Web {
-    /// It stands for a call of gRPC's.
+    /// Whether the request maps to a gRPC call.
     pub fn is_call(&self) -> bool {
         matches!(self.what, What::Call { .. })
     }
@@ -100,7 +99,7 @@ fn route(verb: &str, target: &str) -> What {
     }
 }
 
-/// In etcd's words.
+/// etcd's error text for an unknown `Host`.
 fn no_name_of_ours(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\nTo fix this, choose one of the following \
@@ -111,12 +110,12 @@ fn no_name_of_ours(host: &str) -> String {
 }
 
 impl Config {
-    /// Whether somebody who asks for this host may be answered in the clear.
+    /// Whether this `Host` is accepted without TLS.
     fn is_called(&self, host: &str) -> bool {
         self.hosts.is_empty() || self.hosts.iter().any(|known| known == host_of(host))
     }
 
-    /// Which pages may read what a page of this origin has asked for.
+    /// The value of `Access-Control-Allow-Origin` for a request from `origin`. Empty if the origin is not allowed.
     fn allowed(&self, origin: Option<String>) -> String {
         if self.origins.is_empty() {
             return "*".into();
@@ -126,12 +125,12 @@ impl Config {
 }
 
 impl Session {
-    /// Calls are taken here, not only probes.
+    /// Whether this connection's listener serves calls in addition to probes and metrics.
     pub(super) fn has_calls(&self) -> bool {
         matches!(self.at, CALLS | CALLS_CLEAR)
     }
 
-    /// Requests of HTTP/1.1, one after the other.
+    /// Handles the input of an HTTP/1.1 connection, one request at a time.
     pub(super) fn on_plain(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
         let mut rest = bytes;
         let stop = loop {
@@ -180,7 +179,7 @@ impl Session {
         Taken { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// A request has come, if not its body.
+    /// Handles a request head. The body may follow later.
     pub(super) fn on_head(
         &mut self,
         door: &mut Etcd,
@@ -198,7 +197,7 @@ impl Session {
             (None, what) => what,
         };
         let origin = door.config.allowed(origin);
-        // Probes are for everybody, whatever they show.
+        // Probes need no authentication, so their tokens are ignored.
         let (method, token) = match &what {
             What::Call { call, .. } => (call.0, token),
             What::V2(v2) if v2.is_patient() => (Method::Watch, None),
@@ -230,19 +229,19 @@ impl Session {
         }
     }
 
-    /// A request of version 2, while it is not answered.
+    /// The pending v2 request on a stream.
     pub(super) fn v2(&mut self, stream: u32) -> Option<&mut V2> {
         self.grpc().web.get_mut(&stream).and_then(Web::v2)
     }
 
-    /// Its response gets these headers, too.
+    /// Adds headers to a stream's response.
     pub(super) fn mark(&mut self, stream: u32, marks: Vec<(&'static str, String)>) {
         if let Some(web) = self.grpc().web.get_mut(&stream) {
             web.marks.extend(marks);
         }
     }
 
-    /// More of a request's body, or a message of one that never ends. `end`: that was all.
+    /// Handles a part of a request body, or one WebSocket message. `end` marks the last part.
     pub(super) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end: bool) {
         let grpc = self.grpc();
         let talks = grpc.plain.as_ref().is_some_and(|plain| plain.socket.is_some());
@@ -262,13 +261,13 @@ impl Session {
         let body = std::mem::take(body);
         let Some((method, request, _)) = call else { return self.ask_v2(door, cx, stream, &body) };
         match messages(request, &body, method.is_stream()) {
-            // Whoever talks says one message after the other, where the method takes several.
+            // On a WebSocket, a streaming method stays open for more messages.
             Ok(content) => self.on_content(door, cx, stream, &content, end || !method.is_stream()),
             Err(why) => self.fail(door, cx, stream, &refusal(code::INVALID_ARGUMENT, why)),
         }
     }
 
-    /// The state has answered a probe, or no quorum has.
+    /// Handles the read for a probe or scrape. `found` is `None` if no quorum confirmed the read.
     pub(super) fn on_probed(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, found: Option<&[u8]>) {
         let Some(web) = self.grpc().web.get(&stream) else { return };
         if let What::Metrics = web.what {
@@ -287,7 +286,7 @@ impl Session {
         self.answer(cx, stream, status, kind, &text);
     }
 
-    /// The page of metrics is written. False: somebody else waits here.
+    /// Sends the rendered metrics page. Returns false if the stream is not a scrape.
     pub(super) fn on_page(&mut self, cx: &mut Cx<'_>, stream: u32, page: Option<&[u8]>) -> bool {
         let waits = matches!(self.grpc().web.get(&stream), Some(Web { what: What::Metrics, .. }));
         if waits {
@@ -297,7 +296,7 @@ impl Session {
         waits
     }
 
-    /// A message of a call's response.
+    /// Converts a response message to JSON. A streamed message is sent at once, a unary one when the call ends.
     pub(super) fn say_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
         let Some(Web { what: What::Call { call, begun, said }, .. }) = self.grpc().web.get_mut(&stream)
         else {
@@ -314,7 +313,7 @@ impl Session {
         self.put_part(cx, stream, format!("{}\n", json!({ "result": value })).as_bytes());
     }
 
-    /// The call is over, and has succeeded.
+    /// Ends a successful gateway call.
     pub(super) fn end_json(&mut self, cx: &mut Cx<'_>, stream: u32) {
         match self.grpc().web.get_mut(&stream) {
             Some(Web { what: What::Call { begun: true, .. }, .. }) => self.put_end(cx, stream),
@@ -328,7 +327,7 @@ impl Session {
 
     pub(super) fn refuse_json(&mut self, cx: &mut Cx<'_>, stream: u32, refused: &Refusal) {
         let text = &refused.text;
-        // The second name is that of releases before 3.6.
+        // Releases before 3.6 call the message `error`.
         let error = json!({ "code": refused.code, "message": text, "error": text, "details": [] });
         match self.grpc().web.get(&stream) {
             Some(Web { what: What::Probe(_), .. }) => self.answer_probe(cx, stream, None),
@@ -341,7 +340,7 @@ impl Session {
         }
     }
 
-    /// The whole response.
+    /// Sends a complete HTTP response.
     pub(super) fn answer(&mut self, cx: &mut Cx<'_>, stream: u32, status: u16, kind: &str, text: &str) {
         self.put_head(cx, stream, status, kind, Some(text.len()));
         let is_bare = self.grpc().web.get(&stream).is_some_and(|web| web.is_bare);
@@ -394,8 +393,8 @@ impl Session {
     }
 }
 
-/// The objects of a body, one after the other, as gRPC's content. Of a call that takes one message, none is an empty one, and
-/// what follows the first is not looked at.
+/// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first object, and treats an empty
+/// body as an empty message.
 fn messages(request: &json::Message, body: &[u8], is_stream: bool) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     for value in json::values(body).take(if is_stream { usize::MAX } else { 1 }) {

@@ -1,4 +1,4 @@
-//! Requests that change keys or leases: what the realm is asked to do, and the responses to it.
+//! Parses requests that change keys or leases, and encodes their responses.
 
 use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::ops::{
@@ -63,8 +63,8 @@ pub fn parse_txn(message: &[u8]) -> Result<Txn, Refusal> {
     Ok(txn)
 }
 
-/// A transaction that puts a key if its last change had a certain revision, and else gets it, where it lies. `None`: it is
-/// another one, or none at all.
+/// Recognises, without copying, a transaction that puts a key if it has a given mod revision and optionally reads it otherwise.
+/// Returns `None` for any other message.
 pub fn parse_guarded(message: &[u8]) -> Option<Guarded<'_>> {
     let [mut compare, mut then, mut otherwise] = [None; 3];
     let mut all = fields(message);
@@ -85,7 +85,7 @@ pub fn parse_guarded(message: &[u8]) -> Option<Guarded<'_>> {
     let mut guard = fields(compare?);
     for (number, value) in &mut guard {
         match number {
-            1 if value.number() == 0 => {} // It must be equal.
+            1 if value.number() == 0 => {} // The comparison must be EQUAL.
             2 => target = value.number(),
             3 => of = value.bytes(),
             6 => revision = value.number(),
@@ -111,11 +111,11 @@ pub fn parse_guarded(message: &[u8]) -> Option<Guarded<'_>> {
     is_sound.then_some(Guarded { put, revision, gets })
 }
 
-/// Where the fields of a `TxnRequest` stand.
+/// The field numbers of a `TxnRequest`.
 const COMPARE: u64 = 1;
 const THEN: u64 = 2;
 const OTHERWISE: u64 = 3;
-/// The arms of a `RequestOp`, and of a `ResponseOp`.
+/// The oneof field numbers of `RequestOp` and `ResponseOp`.
 mod arm {
     pub const RANGE: u64 = 1;
     pub const PUT: u64 = 2;
@@ -123,7 +123,7 @@ mod arm {
     pub const TXN: u64 = 4;
 }
 
-/// Appends this transaction and those within it; they come later. `budget`: operations that this level may have.
+/// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
 fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<u32, Refusal> {
     let mut all = fields(message);
     let mut widths = [0; 4];
@@ -150,7 +150,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<u3
     Ok(at as u32)
 }
 
-/// What an operation holds: its arm, and the request or response in it.
+/// Returns the oneof field number of an operation and the message in that field.
 fn arm_of(op: &[u8]) -> Option<(u64, &[u8])> {
     let arms = fields(op).filter(|(number, _)| (arm::RANGE..=arm::TXN).contains(number));
     arms.last().map(|(number, value)| (number, value.bytes()))
@@ -188,7 +188,7 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Refusal> {
     }
     sound(&all)?;
     check_key(key)?;
-    // Each target has its arm; another one's content counts as none.
+    // Each target has its own oneof field. A value in another field counts as zero.
     let arm = if (0..=4).contains(&target) { [4, 5, 6, 7, 8][target as usize] } else { 0 };
     let value = if against.0 == arm { against.1 } else { Value::Number(0) };
     let must_be = match result {
@@ -198,10 +198,10 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Refusal> {
         _ => Must::NotEqual,
     };
     let number = value.number();
-    // What the realm compares is never negative, but for leases.
+    // Versions and revisions are never negative. Lease ids can be.
     let is_below = target != 4 && (number as i64) < 0;
     let (must_be, target) = match target {
-        3 if !(0..=3).contains(&result) => (Must::NotEqual, Target::Version(0)), // What is not there has no value.
+        3 if !(0..=3).contains(&result) => (Must::NotEqual, Target::Version(0)), // An absent key fails any value test.
         _ if !(0..=3).contains(&result) => always(true),
         3 => (must_be, Target::Value(value.bytes().to_vec())),
         4 => (must_be, Target::Lease(number)),
@@ -214,12 +214,12 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Refusal> {
     Ok(Compare { key: key.to_vec(), end: end.to_vec(), must_be, target })
 }
 
-/// A comparison with what no version is.
+/// A comparison with a constant result. It compares with a version that no key has.
 fn always(holds: bool) -> (Must, Target) {
     (if holds { Must::NotEqual } else { Must::Equal }, Target::Version(u64::MAX))
 }
 
-/// The payload of a command with this operation. The realm's own rules are asked here: they say what is given twice.
+/// Encodes an operation as a command payload, and runs the realm's static checks, such as that for duplicate keys.
 pub fn encode(op: Op) -> Result<Vec<u8>, Refusal> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
@@ -229,7 +229,7 @@ pub fn encode(op: Op) -> Result<Vec<u8>, Refusal> {
     }
 }
 
-/// What the log has of a request to put, to delete, or of a transaction: by the arm that it is in one.
+/// Encodes a put, delete or transaction request as a command payload. `arm` is its field number in a `RequestOp`.
 pub fn command(arm: u64, message: &[u8]) -> Result<Vec<u8>, Refusal> {
     match arm {
         arm::PUT => {
@@ -260,21 +260,21 @@ pub fn parse_grant(message: &[u8]) -> Result<Grant, Refusal> {
     Ok(Grant { lease, ttl_s: ttl_s.max(0) as u64 })
 }
 
-/// The fields of a `PutResponse` behind its header.
+/// Appends the fields of a `PutResponse` that follow the header.
 pub fn put_put(out: &mut Vec<u8>, reply: &Reply<'_>) {
     if let Some(before) = Record::all(reply.body).next() {
         put_record(out, 2, &before);
     }
 }
 
-/// The same of a `DeleteRangeResponse`.
+/// Appends the fields of a `DeleteRangeResponse` that follow the header.
 pub fn put_delete(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let (deleted, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     put_number(out, 2, u64::from_le_bytes(*deleted));
     Record::all(records).for_each(|before| put_record(out, 3, &before));
 }
 
-/// The same of a `TxnResponse`: what its request says is what the replies are of.
+/// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
 pub fn put_txn(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
     put_number(out, 2, u64::from(succeeded));
@@ -286,7 +286,7 @@ pub fn put_txn(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     }
 }
 
-/// The same if it is a guarded one.
+/// Like `put_txn`, for a transaction that `parse_guarded` has recognised.
 pub fn put_guarded(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
     put_number(out, 2, u64::from(succeeded));
@@ -329,7 +329,7 @@ mod tests {
 
     use super::*;
 
-    /// Mostly what Kubernetes sends, with a field more or less or a value that differs.
+    /// Draws a transaction like those of Kubernetes, sometimes with an extra, missing or changed field.
     fn draw(rng: &mut Rng) -> Vec<u8> {
         let mut message = Vec::new();
         let key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
@@ -379,7 +379,7 @@ mod tests {
             assert_eq!(Guarded::of(Write::open(&encode(txn).unwrap()).unwrap()), Some(found));
             guarded += 1;
 
-            // Its response is the same, whichever way it went.
+            // Both encoders produce the same response, for either branch.
             let (mut body, branch) = (Vec::new(), rng.chance(0.5));
             let mut record = vec![0; RECORD];
             record.extend_from_slice(b"k");

@@ -1,12 +1,12 @@
-//! Requests for keys taken apart: a path, and parameters in the URL and in the body.
+//! Parses key requests: a path, and parameters in the URL and the body.
 
 use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, Which, flag};
 
 use super::text::Fault;
 
-/// What a request for keys comes to.
+/// A parsed key request.
 pub enum Asked {
-    /// `is_terse`: the response is to leave the node out.
+    /// A write. With `is_terse`, the response omits the node.
     Change {
         payload: Vec<u8>,
         is_terse: bool,
@@ -16,7 +16,7 @@ pub enum Asked {
         flags: u8,
         has_quorum: bool,
     },
-    /// `since`: the index of the first event that is wanted; 0: the next one.
+    /// A watch. `since` is the index of the first wanted event, or 0 for the next event.
     Wait {
         path: Vec<u8>,
         flags: u8,
@@ -26,7 +26,7 @@ pub enum Asked {
 }
 
 impl Asked {
-    /// For the state, if it is a question.
+    /// The realm's query for this request, or `None` for a write.
     pub fn query(&self, live: u64) -> Option<Query<'_>> {
         Some(match self {
             Asked::Change { .. } => return None,
@@ -40,7 +40,7 @@ impl Asked {
     }
 }
 
-/// Text with `%` and two digits for some of its bytes, and `+` for a space in a form.
+/// Decodes percent escapes. In a form, `+` also stands for a space.
 fn decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, Fault> {
     let (mut out, mut rest) = (Vec::with_capacity(text.len()), text);
     while let Some((&byte, after)) = rest.split_first() {
@@ -64,7 +64,7 @@ fn decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, Fault> {
     Ok(out)
 }
 
-/// The path of a key as the state knows it, without steps that lead nowhere.
+/// Decodes and normalises a key's path, resolving empty, `.` and `..` segments.
 fn clean(path: &str) -> Result<Vec<u8>, Fault> {
     let decoded = decode(path.as_bytes(), false)?;
     let mut names: Vec<&[u8]> = Vec::new();
@@ -85,7 +85,7 @@ fn clean(path: &str) -> Result<Vec<u8>, Fault> {
     Ok(path)
 }
 
-/// Parameters in the order in which they count: the body's before the URL's.
+/// The parameters in order of precedence: those of the body, then those of the URL.
 struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Form {
@@ -126,19 +126,19 @@ impl Form {
 }
 
 fn wrong(name: &str, code: u16) -> Fault {
-    // Two of them are named without quotes.
+    // etcd names these two parameters without quotes.
     let quote = if matches!(name, "prevExist" | "refresh") { "" } else { "\"" };
     Fault::new(code, format!("invalid value for {quote}{name}{quote}"))
 }
 
-/// Checks in etcd's order: the first fault is told.
+/// Parses a request. The checks run in etcd's order, so that the first error is the same.
 pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<Asked, Fault> {
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
     let path = clean(path)?;
     let (old_index, since) = (form.number("prevIndex", 203)?, form.number("waitIndex", 203)?);
     let is_recursive = form.is("recursive")?;
-    form.is("sorted")?; // They always are.
+    form.is("sorted")?; // Results are always sorted.
     let (waits, is_dir) = (form.is("wait")?, form.is("dir")?);
     let (has_quorum, is_stream) = (form.is("quorum")?, form.is("stream")?);
     if waits && verb != "GET" {

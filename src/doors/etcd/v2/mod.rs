@@ -1,6 +1,6 @@
-//! etcd's API of version 2, in HTTP beside the gateway: keys in a realm of their own, and who the members are.
+//! etcd's v2 HTTP API: keys, members and statistics. Its keys live in a separate realm.
 //!
-//! `form` takes requests apart, `text` writes responses, `waits` knows who waits for the next event.
+//! `form` parses requests, `text` encodes responses, and `waits` tracks the requests that wait for an event.
 
 mod form;
 mod text;
@@ -25,18 +25,18 @@ use super::records::{Header, member_id};
 use super::session::Session;
 use super::{Etcd, LEVEL};
 
-/// Writes and reads with this bit in their tokens are of this API.
+/// Token bit: the write or read belongs to the v2 API.
 pub(super) const OURS: u64 = 1 << 36;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// A request, as far as it has come.
+/// The state of a v2 request.
 pub(super) struct V2 {
     verb: String,
     target: String,
     asked: Option<Asked>,
-    /// Of one that waits: the index from which on it did. Its response has headers.
+    /// For a watch, the first index after it started. Set once the response headers are sent.
     live: Option<u64>,
 }
 
@@ -45,12 +45,12 @@ impl V2 {
         V2 { verb: verb.into(), target: target.into(), asked: None, live: None }
     }
 
-    /// It may take as long as it likes.
+    /// Whether the request is exempt from the request timeout.
     pub fn is_patient(&self) -> bool {
         self.target.contains("wait=")
     }
 
-    /// Where it stands among those who wait, if it is there.
+    /// The request's entry in `Waits`, if it is a watch.
     pub fn waiter(&self, conn: ConnId, stream: u32) -> Option<Waiter> {
         let Some(Asked::Wait { path, flags, .. }) = &self.asked else { return None };
         Some((path.clone(), flags & flag::RECURSIVE != 0, conn, stream))
@@ -66,7 +66,7 @@ fn member_name(standing: &Standing, node: NodeId) -> String {
 }
 
 impl Session {
-    /// The whole request has come.
+    /// Executes a complete v2 request.
     pub(super) fn ask_v2(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, body: &[u8]) {
         let Some(V2 { verb, target, .. }) = self.v2(stream) else { return };
         let (verb, target) = (std::mem::take(verb), std::mem::take(target));
@@ -105,7 +105,7 @@ impl Session {
         }
     }
 
-    /// What is no key.
+    /// Handles the paths outside `/v2/keys`.
     fn ask_about(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str) {
         let standing = cx.standing();
         let (me, leader) = (standing.me, standing.leader);
@@ -145,7 +145,7 @@ impl Session {
         self.answer(cx, stream, fault.status(), JSON, &fault.text());
     }
 
-    /// Nobody has answered in time, or can.
+    /// Ends a request that has timed out or cannot be served.
     pub(super) fn give_up_v2(&mut self, cx: &mut Cx<'_>, stream: u32, why: &str) {
         match self.v2(stream) {
             Some(V2 { live: Some(_), .. }) => self.put_end(cx, stream),
@@ -153,7 +153,7 @@ impl Session {
         }
     }
 
-    /// `bytes`: a realm's reply. `None`: nobody knows what has become of it.
+    /// Handles a realm's reply. `bytes` is `None` if the outcome is unknown.
     pub(super) fn on_v2_reply(
         &mut self,
         door: &mut Etcd,
@@ -202,7 +202,7 @@ impl Session {
         }
     }
 
-    /// The next event for one who waits, or none yet.
+    /// Sends the next event of a watch, or registers the watch if there is none yet.
     fn on_event(
         &mut self,
         door: &mut Etcd,
@@ -225,7 +225,7 @@ impl Session {
         if let Some(event) = event {
             self.put_part(cx, stream, text::event(&event, false).as_bytes());
         }
-        // Who does not read what is there is not told more, as in etcd.
+        // As in etcd, a watch ends if its client falls behind.
         if ends || self.grpc().server.unsent() + cx.out_len() > UNREAD_MAX {
             return self.put_end(cx, stream);
         }
@@ -235,20 +235,20 @@ impl Session {
         }
     }
 
-    /// Its client has given the call up.
+    /// Unregisters the watch of a cancelled request.
     pub(super) fn wait_no_more(&mut self, door: &mut Etcd, conn: ConnId, stream: u32) {
         let waiter = self.v2(stream).and_then(|v2| v2.waiter(conn, stream));
         waiter.into_iter().for_each(|waiter| door.waits.remove(&waiter));
     }
 
-    /// Something has happened that may concern who waits.
+    /// Queries the next event of a watch.
     pub(super) fn look_again(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(V2 { asked: Some(asked), live, .. }) = self.v2(stream) else { return };
         let Some(query) = asked.query(live.unwrap_or(0)) else { return };
         cx.read(RealmId::V2, Level::Local, OURS | u64::from(stream), |out| query.encode(out));
     }
 
-    /// The answer to what is no key.
+    /// Responds to a request outside `/v2/keys`.
     fn tell_about(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str, bytes: &[u8]) {
         let Ok(reply) = sound_reply(bytes) else { return };
         let standing = cx.standing();
@@ -288,7 +288,7 @@ fn cluster(cx: &Cx<'_>) -> Mark {
     ("X-Etcd-Cluster-Id", format!("{:x}", Header::of(cx.standing()).cluster))
 }
 
-/// What stands in the headers of a response about keys.
+/// The headers of a response to a key request.
 fn marks(cx: &Cx<'_>, index: u64) -> Vec<Mark> {
     let (applied, term) = (cx.applied().0, cx.standing().epoch.0);
     let numbers = [("X-Etcd-Index", index), ("X-Raft-Index", applied), ("X-Raft-Term", term)];

@@ -1,4 +1,4 @@
-//! What clients of version 2 read: events and errors.
+//! Encodes the JSON responses of the v2 API.
 
 use std::fmt::Write;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::records::{Header, member_id};
 
-/// Why a request has not succeeded.
+/// A v2 error.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Fault {
     pub code: u16,
@@ -21,7 +21,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Of a request that has not come as far as the state.
+    /// An error that the door detects itself, and which therefore has no index.
     pub fn new(code: u16, cause: impl Into<String>) -> Fault {
         Fault { code, cause: cause.into(), index: 0 }
     }
@@ -64,7 +64,7 @@ impl Fault {
     }
 }
 
-/// `terse`: without its nodes, if it has written one.
+/// Encodes an event. With `is_terse`, the event of a write omits its nodes.
 pub fn event(event: &Event<'_>, is_terse: bool) -> String {
     let name = ACTIONS[event.action as usize].1;
     let writes = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::Swap);
@@ -83,9 +83,9 @@ pub fn event(event: &Event<'_>, is_terse: bool) -> String {
     out
 }
 
-/// A node, and in it those that lie below it: they come right behind it.
+/// Encodes a node with its descendants. The event lists them in preorder.
 fn tree(out: &mut String, event: &Event<'_>) {
-    // Directories that are not closed yet, and whether anything lies in them.
+    // The directories whose JSON is still open, and whether each has children.
     let mut open: Vec<(&[u8], bool)> = Vec::new();
     let close = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
     for (path, found) in event.nodes() {
@@ -103,11 +103,11 @@ fn tree(out: &mut String, event: &Event<'_>) {
     }
 }
 
-/// All but the last brace.
+/// Encodes a node without its closing brace.
 fn node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     let quoted = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
-        return out.push_str("{\"dir\":true"); // The root: it was always there.
+        return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
     }
     let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
     let _ = write!(out, ",\"key\":{}", quoted(path));
@@ -125,7 +125,6 @@ fn node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     }
 }
 
-/// All members.
 pub fn members(standing: &Standing, scheme: &str, announced: &[u8]) -> Vec<Value> {
     let cluster = Header::of(standing).cluster;
     let texts = |all: Vec<&[u8]>| -> Vec<String> {
@@ -145,7 +144,7 @@ pub fn members(standing: &Standing, scheme: &str, announced: &[u8]) -> Vec<Value
     standing.members.iter().map(member).collect()
 }
 
-/// `/v2/stats/store`.
+/// The body of `/v2/stats/store`.
 pub fn counts(counts: &Counts, watchers: usize) -> Value {
     let mut all = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
     for ((_, name), [succeeded, failed]) in ACTIONS.iter().zip(counts).take(7) {

@@ -1,7 +1,7 @@
-//! Who waits for what changes next: the waiting of one lane, by path.
+//! The waiting v2 watches of one lane, by path.
 //!
-//! Nobody is told anything here. Who is woken asks the state for the next event again, and waits again if there is none: answers
-//! and changes come in the order of the state, so nothing is missed in between.
+//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if there is none. Replies
+//! and changes arrive in apply order, so no event is lost in between.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -9,13 +9,13 @@ use std::ops::Bound::{Excluded, Included};
 use quorate_base::ConnId;
 use quorate_realms::v2::ops::{below, is_hidden};
 
-/// A path, whether it stands for all below it, and the stream that waits.
+/// A path, whether the watch is recursive, and the connection and stream that wait.
 pub type Waiter = (Vec<u8>, bool, ConnId, u32);
 
 #[derive(Default)]
 pub struct Waits {
     all: BTreeSet<Waiter>,
-    /// Those between two places, the first excluded, are to be woken.
+    /// The ranges of waiters to wake. Each excludes its start and includes its end.
     woken: VecDeque<(Waiter, Waiter)>,
 }
 
@@ -42,7 +42,7 @@ impl Waits {
         }
     }
 
-    /// `changes`: the realm's. Whether a directory is gone, and its path or that of the node that has changed.
+    /// Wakes the affected watches. `changes` holds one byte that is 1 if a directory was deleted, then the changed path.
     pub fn on_changes(&mut self, changes: &[u8]) {
         let Some((is_gone, path)) = changes.split_first() else { return };
         self.wake((path.to_vec(), false), (path.to_vec(), true));
@@ -53,11 +53,11 @@ impl Waits {
             }
         }
         if *is_gone == 1 {
-            self.wake(([path, b"/"].concat(), false), ([path, b"0"].concat(), false)); // "0" is what follows "/".
+            self.wake(([path, b"/"].concat(), false), ([path, b"0"].concat(), false)); // "0" follows "/" in ASCII.
         }
     }
 
-    /// The state is another one.
+    /// Wakes all watches after the state was replaced by a snapshot.
     pub fn on_jump(&mut self) {
         self.wake((Vec::new(), false), (vec![u8::MAX], true));
     }
@@ -66,7 +66,7 @@ impl Waits {
         !self.woken.is_empty()
     }
 
-    /// One who is to ask again, and waits no more.
+    /// Removes and returns the next woken watch.
     pub fn next(&mut self) -> Option<(ConnId, u32)> {
         loop {
             let (from, to) = self.woken.front_mut()?;
@@ -76,7 +76,7 @@ impl Waits {
             };
             self.all.remove(&found);
             let stream = (found.2, found.3);
-            *from = found; // Who waits again meanwhile is not woken by the same change.
+            *from = found; // The same change must not wake a watch that registers again.
             return Some(stream);
         }
     }
@@ -86,7 +86,7 @@ impl Waits {
 mod tests {
     use super::*;
 
-    /// Who is woken by a change, by stream.
+    /// The streams that a change wakes.
     fn woken(changes: &[u8]) -> Vec<u32> {
         let mut waits = Waits::default();
         let all = [
@@ -105,7 +105,7 @@ mod tests {
         let mut found = Vec::new();
         while let Some((_, stream)) = waits.next() {
             found.push(stream);
-            waits.add(("/a".into(), true, FIRST, stream)); // It waits again.
+            waits.add(("/a".into(), true, FIRST, stream)); // The watch registers again.
             assert!(found.len() < 20, "for ever");
         }
         assert!(!waits.has_woken());

@@ -1,4 +1,4 @@
-//! Seeded: bytes that no client sends. Whoever sends them loses a call or its connection, and nobody else anything.
+//! Malformed input. The sender may lose its call or connection, but other clients must be unaffected.
 
 use quorate_base::Rng;
 use quorate_doors::etcd::CALLS;
@@ -22,7 +22,7 @@ const PATHS: [&str; 9] = [
     "/grpc.health.v1.Health/Watch",
 ];
 
-/// Beginnings of requests in HTTP/1.1: what follows is chance.
+/// Prefixes of HTTP/1.1 requests, to which the test appends random bytes.
 const HEADS: [&str; 5] = [
     "POST /v3/kv/range HTTP/1.1\r\ncontent-length: 7\r\n\r\n",
     "POST /v3/watch HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n9\r\n{\"create_\r\n",
@@ -33,7 +33,7 @@ const HEADS: [&str; 5] = [
      sec-websocket-key: a\r\n\r\n\x01\u{3}",
 ];
 
-/// A client's bytes, some of them turned.
+/// Draws a client's input, with a few bits flipped.
 fn some_bytes(rng: &mut Rng) -> Vec<u8> {
     let mut grpc = Grpc::default();
     let mut stream = grpc.connect();
@@ -76,8 +76,7 @@ fn no_bytes_break_the_door() {
     }
 }
 
-/// Each frame copied all that had come of the message before: a megabyte in frames of four bytes held up its lane for half a
-/// minute.
+/// Regression: each frame copied the whole partial message, so one megabyte in four-byte frames blocked the lane for 30 s.
 #[test]
 fn a_message_in_many_frames_costs_what_it_weighs() {
     let (mut w, mut out, mut message) = (world(), Vec::new(), Vec::new());
@@ -96,7 +95,7 @@ fn a_message_in_many_frames_costs_what_it_weighs() {
     assert!(began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
 }
 
-/// Whoever breaks off in the middle of a call is told so, as grpc-go tells it; and its watches are gone.
+/// A malformed or truncated message ends its call with grpc-go's error, and cancels the call's watches.
 #[test]
 fn what_is_no_message_ends_its_call() {
     let (mut w, no_message) = (world(), "proto: cannot parse invalid wire-format data");
@@ -139,7 +138,7 @@ fn what_is_no_message_ends_its_call() {
     assert_eq!(watches(&mut w), 0);
 }
 
-/// Each limit costs whoever passes it, and is counted.
+/// Exceeding a limit affects only the offending client, and is counted.
 #[test]
 fn one_client_has_so_many_calls_and_connections() {
     let mut w = planned(Config { per_address_max: 2, ..Config::default() });

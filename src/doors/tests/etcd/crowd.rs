@@ -1,4 +1,4 @@
-//! Hundreds of calls on one connection, as an API server of Kubernetes has them.
+//! Hundreds of calls on one connection, as a Kubernetes API server sends them.
 
 use quorate_base::Nanos;
 use quorate_wire::client::Heard;
@@ -6,7 +6,7 @@ use quorate_wire::client::Heard;
 use super::talks::{PUT, RANGE, put};
 use super::{Client, World, world};
 
-/// A client that reads nothing of three megabytes, and has asked for so many puts behind them, which wait.
+/// A client with three megabytes of unread output, and `puts` further calls that are parked.
 fn crowded(w: &mut World, puts: usize) -> Client {
     let mut client = Client::new(w, 0);
     assert_eq!(client.call(w, PUT, &put(b"large", &vec![7; 1 << 20])).1, 0);
@@ -26,12 +26,12 @@ fn crowded(w: &mut World, puts: usize) -> Client {
     client
 }
 
-/// Calls that ended with this code.
+/// Counts the calls that ended with this code.
 fn ended(heard: &[Heard], with: u8) -> usize {
     heard.iter().filter(|heard| matches!(heard, Heard::Ended(_, code, _) if *code == with)).count()
 }
 
-/// A new request with a deadline of its own set the connection's alarm, and put off those that had waited until then.
+/// Regression: a new request's deadline overwrote the connection's alarm, which delayed parked calls until that deadline.
 #[test]
 fn calls_that_wait_for_room_go_on_once_there_is_some() {
     let mut w = world();

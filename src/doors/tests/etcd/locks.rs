@@ -1,4 +1,4 @@
-//! Locks and elections whose callers go away.
+//! Locks and elections whose clients disconnect.
 
 use quorate_base::ConnId;
 use quorate_doors::etcd::CALLS;
@@ -16,7 +16,7 @@ fn message(number: u64, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// How many keys there are under a name.
+/// Counts the keys under a name.
 fn count(w: &mut World, client: &mut Client, name: &str) -> u64 {
     let mut range = Vec::new();
     put_bytes(&mut range, 1, format!("{name}/").as_bytes());
@@ -33,7 +33,7 @@ fn grant(w: &mut World, client: &mut Client, lease: u64) {
     assert_eq!(client.call(w, "/etcdserverpb.Lease/LeaseGrant", &grant).1, 0);
 }
 
-/// Sends a request by the gateway. `name`: in base64.
+/// Sends a request through the gateway. `name` is in base64.
 fn ask(w: &mut World, slot: u32, path: &str, name: &str) -> ConnId {
     let conn = w.connect_to(slot, CALLS);
     let body = format!(r#"{{"name":"{name}","lease":"{LEASE}"}}"#);
@@ -42,7 +42,7 @@ fn ask(w: &mut World, slot: u32, path: &str, name: &str) -> ConnId {
     conn
 }
 
-/// The door removed the key with its own rights, before it knew that the caller had created it.
+/// Regression: the door deleted the key with its own permissions, without knowing whether the caller had created it.
 #[test]
 fn a_refused_lock_deletes_nothing() {
     for path in ["/v3/lock/lock", "/v3/election/campaign"] {
@@ -64,7 +64,7 @@ fn a_refused_lock_deletes_nothing() {
     }
 }
 
-/// Who may write a key, but not look for the holder, got an error, and yet held up all others.
+/// Regression: a user who could write the key but not read the range got an error, yet the key stayed and blocked the lock.
 #[test]
 fn a_lock_that_is_refused_half_way_leaves_no_key() {
     let mut w = world();
@@ -85,7 +85,7 @@ fn a_lock_that_is_refused_half_way_leaves_no_key() {
 
 #[test]
 fn the_key_of_a_caller_that_is_gone_is_removed() {
-    // Gone before the key is written, and while it waits for the lock.
+    // The client disconnects either before its key is written or while it waits for the lock.
     for waits in [false, true] {
         let mut w = world();
         let mut other = Client::new(&mut w, 1);
@@ -106,7 +106,7 @@ fn the_key_of_a_caller_that_is_gone_is_removed() {
     }
 }
 
-/// Two calls with the same lease have the same key: it belongs to the one that has created it.
+/// Two calls with the same lease share a key. The key belongs to the call that created it.
 #[test]
 fn a_caller_that_is_gone_leaves_the_lock_of_another_call() {
     let mut w = world();

@@ -1,4 +1,4 @@
-//! The etcd door within a real edge stage, before real realms, without a log between them.
+//! Tests of the etcd door with a real edge stage and real realms, but without a log.
 
 mod bad;
 mod crowd;
@@ -31,13 +31,13 @@ pub(super) fn planned(plan: quorate_doors::etcd::Config) -> World {
     world
 }
 
-/// Watches that the door keeps, of all connections.
+/// Counts the watches of all connections.
 fn watches(world: &mut World) -> u64 {
     world.settle();
     world.edge.counters().native_watches.read()
 }
 
-/// One connection, and what its client makes of it.
+/// A gRPC client with one connection.
 struct Client {
     conn: ConnId,
     grpc: Grpc,
@@ -48,7 +48,7 @@ impl Client {
         Client::named(world, slot, None)
     }
 
-    /// `subject`: of its certificate.
+    /// Connects with a client certificate for `subject`, if given.
     fn named(world: &mut World, slot: u32, subject: Option<&str>) -> Client {
         let conn = world.connect_as(slot, CALLS, subject);
         let mut client = Client { conn, grpc: Grpc::default() };
@@ -61,13 +61,13 @@ impl Client {
         world.bytes(self.conn, bytes);
         for _ in 0..50 {
             world.settle();
-            world.now.0 += 1000; // What is long goes on a moment later.
+            world.now.0 += 1000; // Long calls continue when the clock advances.
         }
         let heard = self.grpc.hear(&world.take_bytes(self.conn), &mut Vec::new());
         heard.expect("what a server says")
     }
 
-    /// A call with one response: that, and the code and the text with which it ended.
+    /// Makes a unary call. Returns the response, the status code and the status text.
     fn call(&mut self, world: &mut World, path: &str, message: &[u8]) -> (Vec<u8>, u8, String) {
         let mut out = Vec::new();
         let stream = self.grpc.call(&mut out, path, message);

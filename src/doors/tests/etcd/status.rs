@@ -1,4 +1,4 @@
-//! What operators see and set.
+//! Status, alarms, downgrades and hashes.
 
 use quorate_doors::etcd::CALLS;
 use quorate_wire::protobuf::{fields, number_in, put_bytes, put_number, within};
@@ -58,7 +58,7 @@ fn an_alarm_is_raised_seen_and_disarmed() {
     assert_eq!((code, text.as_str()), (2, "etcdserver: unknown method"), "the reference ends its process");
 }
 
-/// In the words that etcd 3.7.3 has for them.
+/// The error texts are those of etcd 3.7.3.
 #[test]
 fn a_downgrade_is_announced_and_nothing_else() {
     let mut w = world();

@@ -1,4 +1,4 @@
-//! What clients say, and what they are told.
+//! Requests and responses of the KV, Watch and Lease services.
 
 use quorate_base::Nanos;
 use quorate_wire::client::Heard;
@@ -47,7 +47,7 @@ fn what_is_put_is_found_and_watched() {
     assert_eq!((revision(told), within(within(event, 2), 1)), (2, &b"k"[..]));
 }
 
-/// Past what one answer of the realm holds it comes from a picture of the keys, and is one response all the same.
+/// A range that exceeds one reply of the realm is read from a picture, and still arrives as one response.
 #[test]
 fn a_long_range_is_one_response_of_one_revision() {
     let mut w = world();
@@ -66,7 +66,7 @@ fn a_long_range_is_one_response_of_one_revision() {
     assert!(keys.eq((0..300).map(|n| format!("k{n:03}").into_bytes()).collect::<Vec<_>>()), "in order, once");
 }
 
-/// Whoever asked for lists and read none kept a core busy: what waited for its reader was gone through again and again.
+/// Regression: unread ranges were polled in a loop, which kept a core busy.
 #[test]
 fn lists_that_nobody_reads_are_left_alone() {
     let mut w = world();
@@ -92,7 +92,7 @@ fn lists_that_nobody_reads_are_left_alone() {
     assert_eq!(answered, 20, "it reads, and is answered");
 }
 
-/// Lists that waited for their readers held all pages that were written meanwhile in memory.
+/// Regression: a range with a stalled reader pinned every page that was overwritten meanwhile.
 #[test]
 fn a_list_whose_reader_stands_still_keeps_no_picture() {
     for compacts in [false, true] {
@@ -124,7 +124,7 @@ fn a_list_whose_reader_stands_still_keeps_no_picture() {
                 let values: Vec<u8> = values.map(|(_, kv)| within(kv.bytes(), 5)[0]).collect();
                 assert_eq!((values, revision(response)), (vec![7; 100], 101), "as they were");
             }
-            // Had it a picture still, it could go on.
+            // The range would have succeeded if it had kept its picture.
             [Heard::Ended(_, 11, why)] if compacts => assert!(why.contains("compacted"), "{why}"),
             other => panic!("{compacts}: {} things heard, {:?}", other.len(), other.last()),
         }
@@ -158,7 +158,7 @@ fn a_lease_is_granted_renewed_and_revoked() {
     assert_eq!((code, text.as_str()), (5, "etcdserver: requested lease not found"));
 }
 
-/// python-etcd3 renews so; etcd answers all that was asked, and ends the call then.
+/// python-etcd3 half-closes its keep-alive stream. etcd answers all pending requests before it ends the call.
 #[test]
 fn who_says_no_more_is_answered_all_the_same() {
     let mut w = world();

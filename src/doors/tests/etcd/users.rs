@@ -1,4 +1,4 @@
-//! Who clients are, once that matters: by certificate, and by tokens that others can make.
+//! Authentication by client certificate and by JWT.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::world::World;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DENIED: (u8, &str) = (7, "etcdserver: permission denied");
 
-/// Ann may write keys that begin with `a`; nobody may anything without a name.
+/// Enables authentication. The user `ann` may read and write keys that begin with `a`.
 pub(super) fn turn_on(w: &mut World) {
     let mut root = Client::new(w, 90);
     let mut tell = |method: &str, write: &dyn Fn(&mut Vec<u8>)| {
@@ -79,7 +79,7 @@ fn a_certificate_names_its_user() {
     assert!(said.starts_with("HTTP/1.1 400") && said.contains("CommonName of client"), "{said}");
 }
 
-/// As etcd has it: who may not read all keys of all leases is shown none.
+/// As in etcd, listing leases requires permission to read the keys of all leases.
 #[test]
 fn leases_are_listed_for_who_may_read_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
@@ -111,7 +111,7 @@ fn leases_are_listed_for_who_may_read_their_keys() {
 fn put_as(w: &mut World, client: &mut Client, token: &[u8]) -> (u8, String) {
     let mut out = Vec::new();
     let stream = client.grpc.begin(&mut out, PUT);
-    // The token comes in a frame of its own, between the request's headers and their end.
+    // Send the token in a CONTINUATION frame.
     out[4] &= !frame::END_HEADERS;
     let mut block = Vec::new();
     hpack::put(&mut block, (0, b"token"), token);

@@ -1,4 +1,4 @@
-//! The API as a client sees it: real sessions before the real realm.
+//! Tests of the v2 API through real sessions and the real realm.
 
 use quorate_base::ConnId;
 use quorate_doors::etcd::CALLS;
@@ -11,7 +11,7 @@ fn world() -> World {
     planned(Config { has_v2: true, ..Config::default() })
 }
 
-/// The status, the headers that are this API's own but for its cluster's, and the body.
+/// Sends a request. Returns the status, the `X-Etcd-Index` header and the body.
 fn ask(w: &mut World, conn: ConnId, line: &str, body: &str) -> (u16, String, String) {
     let request = format!("{line} HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     w.bytes(conn, request.as_bytes());
@@ -129,7 +129,7 @@ fn who_waits_hears_of_what_comes_next() {
     let keys: Vec<_> = told.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
     assert_eq!(keys, ["b", "a", "c"], "{told}");
     assert!(ask(&mut w, past, "GET /v2/keys/d?wait=true&recursive=true&waitIndex=3", "").2.contains("/d/a"));
-    // Whoever is gone waits no more; the other two are answered.
+    // Two watches have been answered. The third ends when its client disconnects.
     assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
     w.end(all);
     assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#));

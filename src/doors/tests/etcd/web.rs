@@ -1,4 +1,4 @@
-//! HTTP on gRPC's port, in both versions.
+//! Plain HTTP/1.1 and HTTP/2 on the gRPC port.
 
 use quorate_base::ConnId;
 use quorate_doors::etcd::CALLS;
@@ -37,7 +37,7 @@ fn the_same_keys_answer_as_json() {
     }
 }
 
-/// As etcd has them.
+/// The statuses and texts are etcd's.
 #[test]
 fn what_is_not_there_is_told_in_the_words_of_who_would_have_it() {
     let mut w = world();
@@ -78,7 +78,7 @@ fn a_body_of_doubtful_length_ends_the_connection() {
     }
 }
 
-/// Its client reads until the connection ends, unless both have agreed to keep it.
+/// An HTTP/1.0 client reads until the connection closes, unless both sides agree on keep-alive.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for (header, is_kept) in [("", false), ("Connection: keep-alive\r\n", true)] {
@@ -91,7 +91,7 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
             (is_kept, is_kept)
         );
     }
-    // It knows no chunks.
+    // HTTP/1.0 has no chunked encoding.
     let mut w = world();
     let conn = w.connect_to(0, CALLS);
     let body = r#"{"ID":"7"}"#;
@@ -104,7 +104,7 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
     assert!(w.net.closed.contains(&conn));
 }
 
-/// A client's frame, masked with nothing.
+/// A client's text frame with an all-zero mask.
 fn text(body: &str) -> Vec<u8> {
     [&[0x81, 0x80 | body.len() as u8, 0, 0, 0, 0], body.as_bytes()].concat()
 }
@@ -166,7 +166,7 @@ fn probes_and_the_gateway_answer_in_http_2() {
     assert!(ask(b"POST", "/v3/lease/keepalive", br#"{"ID":"7"}"#, 7).ends_with("}}\n"));
 }
 
-/// Active streams are what started less what ended: each must end once, however it does.
+/// Dashboards compute active streams as started minus handled, so every call must be counted as handled exactly once.
 #[test]
 fn calls_are_counted_under_etcds_names() {
     let mut w = world();
