@@ -1,23 +1,23 @@
-//! Bodies of HTTP/1.1 whose length is not told before: they come in chunks.
+//! The chunked transfer encoding of HTTP/1.1.
 
 use httparse::Status;
 
 use super::Malformed;
 
-/// The line in front of a chunk has a length, and seldom more.
+/// The maximum length of an incomplete chunk-size line.
 const LINE_MAX: usize = 128;
-/// Headers behind the last chunk, all of them.
+/// The maximum size of incomplete trailers.
 const TRAILERS_MAX: usize = 4 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Chunk<'a> {
-    /// Less than a chunk, which has so many bytes in all, as far as is known.
+    /// The chunk is incomplete and needs at least this many bytes of input.
     Need(usize),
     Bytes(&'a [u8]),
     Last,
 }
 
-/// Takes a chunk of `max` bytes at most off the front.
+/// Takes one chunk of at most `max` bytes off the front of `input`.
 pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, Malformed> {
     let bad = |why: &str| Err(Malformed(why.into()));
     let (head, length) = match httparse::parse_chunk_size(input) {
@@ -56,7 +56,7 @@ pub fn put_chunk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Behind the last one.
+/// The empty chunk that ends a body.
 pub const END: &[u8] = b"0\r\n\r\n";
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! A client's side of gRPC, free of I/O: for tools, tests and the simulator's clients, who read all that comes and so grant
-//! their servers windows without end.
+//! A gRPC client without I/O, for tools, tests and the simulator. Its users consume all input at once, so it grants the server
+//! the largest flow-control windows.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use super::http2::{
 
 #[derive(Debug)]
 pub enum Heard {
-    /// The server takes calls.
+    /// The server's settings have arrived.
     Ready,
     Message(u32, Vec<u8>),
-    /// The call is over: gRPC's code, and the text with it.
+    /// A call has ended: its stream, status code and status text.
     Ended(u32, u8, String),
 }
 
-/// Stands for a call that was reset.
+/// The status code reported for a stream that the server has reset: UNAVAILABLE.
 const RESET: u8 = 14;
 
 #[derive(Default)]
@@ -25,21 +25,21 @@ pub struct Grpc {
     inbox: Vec<u8>,
     headers: Decoder,
     next: u32,
-    /// Of each call what has come of its next message, and the bytes that its window is narrower by.
+    /// For each stream, its incomplete message and the bytes received since its last window update.
     calls: BTreeMap<u32, (Vec<u8>, u32)>,
-    /// Bytes that may be sent.
+    /// The connection's send window.
     window: i64,
-    /// The same of the connection's window.
+    /// The bytes received since the last window update for the connection.
     taken: u32,
-    /// By which the server knows a user.
+    /// The auth token to send with each call, unless empty.
     pub token: Vec<u8>,
-    /// What the server is called, if it wants to know.
+    /// The `:authority` to send with each call, unless empty.
     pub authority: String,
-    /// The time that its next calls have, as gRPC writes it, such as 500m for half a second; none if it is empty.
+    /// The `grpc-timeout` to send with each call, unless empty. For example, `500m` is half a second.
     pub timeout: String,
 }
 
-/// So much is taken before the server may send as much again.
+/// A window update is sent after this many bytes.
 const REFILL: u32 = 1 << 30;
 
 impl Grpc {
@@ -56,7 +56,7 @@ impl Grpc {
         self.window > bytes as i64 + 100
     }
 
-    /// Begins a call whose messages follow. Returns its stream.
+    /// Starts a call by writing its headers. Returns its stream id.
     pub fn begin(&mut self, out: &mut Vec<u8>, path: &str) -> u32 {
         let stream = self.next;
         self.next += 2;
@@ -152,7 +152,7 @@ impl Grpc {
     }
 }
 
-/// What has come was read at once.
+/// Accounts for received bytes, and writes a window update if one is due.
 fn refill(out: &mut Vec<u8>, stream: u32, taken: &mut u32, bytes: usize) {
     *taken += bytes as u32;
     if *taken >= REFILL {

@@ -1,16 +1,16 @@
-//! Gzip of a text that comes in parts. Each part is packed by itself, so that nothing but a sum is kept from one to the next:
-//! a thousand long answers under way need no more memory than one.
+//! Streaming gzip. Each part is compressed independently, so a stream keeps only a checksum between parts. Any number of streams
+//! can therefore share one compressor.
 
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
 
-/// Deflate, no name, no time, of an unknown system.
+/// The gzip header: deflate, no file name, no timestamp, unknown operating system.
 const HEAD: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-/// What packs. It has much memory of its own: whoever packs often keeps one.
+/// A compressor. It has large buffers, so callers should reuse it.
 #[derive(Default)]
 pub struct Press(Option<Compress>);
 
-/// One text, as far as it is packed.
+/// The state of one gzip stream.
 #[derive(Default)]
 pub struct Gzip {
     sum: Crc,
@@ -35,7 +35,7 @@ impl Press {
 }
 
 impl Gzip {
-    /// Appends the next part.
+    /// Compresses the next part and appends it to `out`.
     pub fn put(&mut self, press: &mut Press, part: &[u8], is_last: bool, out: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.begun, true) {
             out.extend_from_slice(HEAD);

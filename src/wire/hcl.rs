@@ -1,11 +1,11 @@
-//! HCL as Consul's rules and configuration files use it (its first version), read as the JSON that means the same: a
-//! block with labels is an object within objects, and blocks of one name are a list. JSON itself is read, too.
+//! Parses HCL version 1, the language of Consul's rules and configuration files, into the equivalent JSON. A block with labels
+//! becomes nested objects, and repeated blocks become a list. JSON input is accepted too.
 
 use serde_json::{Map, Number, Value};
 
 use super::Malformed;
 
-/// Objects and lists within each other.
+/// The maximum nesting depth of objects and lists.
 const DEPTH_MAX: u32 = 64;
 
 pub fn parse(text: &str) -> Result<Map<String, Value>, Malformed> {
@@ -40,7 +40,7 @@ impl<'a> Parser<'a> {
         found
     }
 
-    /// Goes on to what is neither space nor a comment.
+    /// Skips whitespace and comments.
     fn space(&mut self) -> Result<(), Malformed> {
         loop {
             let rest = self.rest();
@@ -57,7 +57,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// What stands between two braces, or in a file.
+    /// Parses the items of a block or of the whole file.
     fn items(&mut self, depth: u32) -> Result<Map<String, Value>, Malformed> {
         let mut items = Map::new();
         loop {
@@ -167,7 +167,7 @@ impl<'a> Parser<'a> {
         Ok(text)
     }
 
-    /// Behind `<<`: lines up to one that has the given name alone. With `-`, that line's indentation is taken off each.
+    /// Parses a heredoc after its `<<`. With `<<-`, the indentation of the closing line is removed from every line.
     fn heredoc(&mut self) -> Result<String, Malformed> {
         let is_indented = self.take("-");
         let rest = self.rest();
@@ -197,7 +197,7 @@ fn number(word: &str) -> Option<Number> {
     whole.map(Number::from).or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
 }
 
-/// What stands twice: blocks with labels are told apart by them, others are a list.
+/// Inserts an item. If the name repeats, labelled blocks are merged by label and other blocks form a list.
 fn put(items: &mut Map<String, Value>, name: String, value: Value, is_labelled: bool) {
     match (items.get_mut(&name), value) {
         (Some(Value::Object(there)), Value::Object(more)) if is_labelled => {

@@ -1,6 +1,7 @@
-//! Header blocks of HTTP/2 (RFC 7541), read with everything that a peer may use: its table, and Huffman's code.
+//! HPACK, the header compression of HTTP/2 (RFC 7541).
 //!
-//! What is written here refers to no table, but for entries of the static one: a reply has three headers.
+//! The decoder supports the dynamic table and Huffman coding. The encoder uses only the static table, because a gRPC response has
+//! just three headers.
 
 use std::collections::VecDeque;
 
@@ -8,26 +9,26 @@ use super::Malformed;
 use super::protobuf::{put_varint, take_varint};
 use super::tables::{BITS, STATIC};
 
-/// Bytes of the table that a peer may use, unless it is told otherwise.
+/// The default size of the dynamic table, in bytes.
 pub const TABLE: usize = 4096;
-/// An entry counts for so much more than its text.
+/// The overhead that each entry adds to the size of the table.
 const ENTRY: usize = 32;
-/// All headers of a block together.
+/// The maximum decoded size of a header block.
 const BLOCK_MAX: usize = 256 << 10;
 
-/// What the header blocks of one connection refer to.
+/// The decoder of one connection, with its dynamic table.
 #[derive(Default)]
 pub struct Decoder {
-    /// The newest first.
+    /// The dynamic table, newest entry first.
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// What the peer uses of `TABLE`; `None`: all of it.
+    /// The table size that the peer has chosen. `None` stands for `TABLE`.
     bound: Option<usize>,
     spare: Vec<u8>,
 }
 
 struct Entry {
-    /// The name, and behind it the value.
+    /// The name, followed by the value.
     text: Vec<u8>,
     name: usize,
 }
@@ -43,8 +44,8 @@ fn broken(what: &str) -> Malformed {
 }
 
 impl Decoder {
-    /// Calls `each` with every name and value of a whole block. A connection whose block is malformed must end: its
-    /// table is not what the peer thinks.
+    /// Calls `each` with every name and value of a complete block. After an error the connection must close, because the dynamic
+    /// table no longer matches the peer's.
     pub fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Result<(), Malformed> {
         let mut total = 0;
         while let Some(&first) = block.first() {
@@ -100,7 +101,7 @@ impl Decoder {
         }
     }
 
-    /// Makes room for so much more, as far as the table has any.
+    /// Evicts entries until `more` bytes fit or the table is empty.
     fn evict(&mut self, more: usize) {
         while self.bytes + more > self.bound.unwrap_or(TABLE)
             && let Some(oldest) = self.entries.pop_back()
@@ -111,7 +112,7 @@ impl Decoder {
     }
 }
 
-/// Appends a header that no table keeps. `name` is an index of the static table, or 0 and the name itself.
+/// Appends a literal header without indexing. `name` is an index into the static table, or 0 and the literal name.
 pub fn put(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
     match name {
         (0, text) => {
@@ -124,7 +125,7 @@ pub fn put(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
     put_string(block, value);
 }
 
-/// A string without Huffman's code.
+/// Appends a string without Huffman coding.
 pub fn put_string(block: &mut Vec<u8>, text: &[u8]) {
     if text.len() < 127 {
         block.push(text.len() as u8);
@@ -135,7 +136,7 @@ pub fn put_string(block: &mut Vec<u8>, text: &[u8]) {
     block.extend_from_slice(text);
 }
 
-/// A number whose first byte has so many bits for it.
+/// Takes an integer that starts in the low `prefix` bits of its first byte.
 pub fn take_int(input: &mut &[u8], prefix: u32) -> Option<usize> {
     let (&first, rest) = input.split_first()?;
     *input = rest;
@@ -148,7 +149,7 @@ pub fn take_int(input: &mut &[u8], prefix: u32) -> Option<usize> {
     usize::try_from(more).ok()?.checked_add(mask)
 }
 
-/// A string as it lies there, and whether it is in Huffman's code.
+/// Takes a string without decoding it. Also returns whether it is Huffman-coded.
 pub fn take_raw<'a>(input: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
     let huffman = input.first()? & 0x80 != 0;
     let length = take_int(input, 7)?;
@@ -166,8 +167,8 @@ fn take_string(input: &mut &[u8], into: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// All codes of one length: as the upper bits of a word, the first of them, the first that is longer, and which byte
-/// the first stands for.
+/// The Huffman codes of one length. Left-aligned in 32 bits, they span `first..end`. `byte` is the index of the first code's
+/// symbol in `BYTES`.
 #[derive(Clone, Copy)]
 struct Class {
     bits: u32,
@@ -179,7 +180,7 @@ struct Class {
 const BITS_LEAST: u32 = 5;
 const BITS_MOST: u32 = 30;
 const CLASSES: [Class; (BITS_MOST - BITS_LEAST + 1) as usize] = classes().0;
-/// Bytes in the order of their codes.
+/// The symbols, in the order of their codes.
 const BYTES: [u8; 256] = classes().1;
 
 const fn classes() -> ([Class; (BITS_MOST - BITS_LEAST + 1) as usize], [u8; 256]) {
@@ -205,7 +206,7 @@ const fn classes() -> ([Class; (BITS_MOST - BITS_LEAST + 1) as usize], [u8; 256]
     (classes, bytes)
 }
 
-/// Huffman's code, byte by byte. `None`: it is none, or ends in anything but a few ones.
+/// Decodes a Huffman-coded string. Returns `None` for an invalid code or invalid padding.
 fn unpack(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let (mut word, mut have, mut rest) = (0u64, 0u32, coded.iter());
     loop {
@@ -249,7 +250,7 @@ mod tests {
         all
     }
 
-    /// RFC 7541, C.4: three requests of one connection in Huffman's code.
+    /// RFC 7541, C.4: three Huffman-coded requests on one connection.
     #[test]
     fn it_reads_the_examples_of_the_rfc() {
         let mut decoder = Decoder::default();
@@ -267,7 +268,7 @@ mod tests {
 
     #[test]
     fn every_byte_has_its_code_and_padding_is_checked() {
-        // Codes as the appendix lists them, put together from their lengths alone.
+        // Rebuild the codes of the RFC's appendix from their lengths.
         let mut codes = [(0u32, 0u32); 256];
         for class in CLASSES {
             let mut at = class.byte;
@@ -294,7 +295,7 @@ mod tests {
         let mut out = Vec::new();
         assert_eq!((unpack(&packed, &mut out), out), (Some(()), all));
         for bad in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
-            // Eight ones of padding; a code and zeros behind it; more padding than a byte; the end's own code.
+            // Eight bits of padding; padding with zeros; more than a byte of padding; the EOS code.
             assert_eq!(unpack(bad, &mut Vec::new()), None, "{bad:?}");
         }
     }

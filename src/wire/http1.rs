@@ -1,35 +1,34 @@
-//! The server's side of HTTP/1.1: requests are taken off the front of a connection's bytes, one after the other, and heads of
-//! responses are written.
+//! The server side of HTTP/1.1: reads requests from a connection's input and writes responses.
 
 use std::borrow::Cow;
 use std::io::Write;
 
 use super::chunks::{Chunk, take_chunk};
 
-/// A request's line and headers must fit.
+/// The maximum size of a request line with its headers.
 pub const HEAD_MAX: usize = 16 << 10;
 pub const HEADERS_MAX: usize = 64;
 
-/// One connection's requests, as far as they have come.
+/// The request reader of one connection.
 #[derive(Debug, Default)]
 pub struct Requests {
-    /// The body was asked for by a client that waits for that.
+    /// Whether `100 Continue` has been sent for the current request.
     invited: bool,
-    /// A body that comes in chunks.
+    /// The state of an incomplete chunked body.
     growing: Option<Box<Growing>>,
 }
 
-/// Its request stays in front of the input until it is whole, but no chunk is looked at twice.
+/// An incomplete chunked body. The request stays in the input until it is complete, but each chunk is parsed only once.
 #[derive(Debug, Default)]
 struct Growing {
-    /// Bytes of the input that were looked at.
+    /// The number of input bytes parsed so far.
     seen: usize,
     body: Vec<u8>,
-    /// Bytes that stand around the chunks beyond what chunks need: all of them are kept until the request is whole.
+    /// The framing overhead beyond the allowance. It needs a bound because it stays in the input buffer.
     excess: usize,
 }
 
-/// What a chunk needs around it, and how much more a body may have: as Go's server counts it.
+/// The framing overhead allowed for each chunk, and the excess allowed for a body. The values are those of Go's server.
 const AROUND: usize = 16;
 const EXCESS_MAX: usize = 16 << 10;
 
@@ -39,23 +38,23 @@ pub struct Request<'a, 'h> {
     pub target: &'a str,
     pub headers: Headers<'a, 'h>,
     pub body: Cow<'a, [u8]>,
-    /// The connection ends with the response.
+    /// Whether the connection must close after the response.
     pub closes: bool,
-    /// Its client knows nothing of chunks: a body without a length ends with the connection.
+    /// Whether the client uses HTTP/1.0. It has no chunks, so a response without a length ends with the connection.
     pub is_old: bool,
 }
 
-/// What the front of the input is.
+/// The result of reading one request.
 #[derive(Debug)]
 pub enum Front<'a, 'h> {
-    /// Not a whole request, which has so many bytes, as far as is known.
+    /// The request is incomplete and needs at least this many bytes of input.
     Need(usize),
     Whole(Request<'a, 'h>),
-    /// Nobody can know where the next request would begin: answer with this status, and hang up.
+    /// The request is invalid. Respond with this status and text, then close: the start of the next request is unknown.
     Bad(u16, &'static str),
 }
 
-/// Headers by name, whatever its case is.
+/// Header lookup by case-insensitive name.
 #[derive(Clone, Copy, Debug)]
 pub struct Headers<'a, 'h>(pub &'h [httparse::Header<'a>]);
 
@@ -64,24 +63,24 @@ impl<'a, 'h> Headers<'a, 'h> {
         self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
     }
 
-    /// The first of that name; empty if there is none.
+    /// The first value of a header, or an empty slice if it is absent.
     pub fn first(self, name: &str) -> &'a [u8] {
         self.all(name).next().unwrap_or_default()
     }
 
-    /// One of them has this word in its list.
+    /// Whether a header's comma-separated list contains `word`, ignoring case.
     pub fn has(self, name: &str, word: &str) -> bool {
         let mut words = self.all(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|said| said.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    /// The connection ends with the response. In version 1.0, of which `is_old` tells, it does unless the client asks for more.
+    /// Whether the connection closes after the response. HTTP/1.0 (`is_old`) closes unless the client asks for keep-alive.
     pub fn closes(self, is_old: bool) -> bool {
         self.has("connection", "close") || is_old && !self.has("connection", "keep-alive")
     }
 
-    /// How long the body is, and whether it comes in chunks instead. `None`: whoever stands in between could read it
-    /// differently, as where there are two lengths, one with a sign, or both a length and chunks.
+    /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns `None` for ambiguous framing:
+    /// two lengths, a signed length, or both a length and chunks.
     pub fn body(self) -> Option<(usize, bool)> {
         let mut all = self.all("content-length");
         let Some(text) = all.next() else {
@@ -99,7 +98,7 @@ impl<'a, 'h> Headers<'a, 'h> {
     }
 }
 
-/// Whether a response may be in gzip: `Accept-Encoding` names it, and does not rule it out.
+/// Whether `Accept-Encoding` lists gzip with a weight above zero.
 pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
     let mut words = headers.all("accept-encoding").flat_map(|value| value.split(|byte| *byte == b','));
     words.any(|word| {
@@ -146,8 +145,8 @@ fn read_head<'a, 'h>(
     Ok(Head { length, method, target, headers, closes, is_old, body })
 }
 
-/// Takes a request without its body off the front: whoever calls takes that, as it comes. Its length is returned; `None`: it
-/// comes in chunks.
+/// Takes only the head of a request, so that the caller can stream the body. Also returns the body's length, or `None` if the
+/// body is chunked.
 pub fn take_head<'a, 'h>(
     input: &mut &'a [u8],
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
@@ -167,7 +166,8 @@ pub fn take_head<'a, 'h>(
 }
 
 impl Requests {
-    /// Takes a request off the front of `input`, with a body of at most so many bytes. `out` gets what its client waits for.
+    /// Takes a request with at most `body_max` bytes of body off the front of `input`. Writes `100 Continue` to `out` if the
+    /// client expects it.
     pub fn take<'a, 'h>(
         &mut self,
         input: &mut &'a [u8],
@@ -233,7 +233,7 @@ impl Requests {
     }
 }
 
-/// Decodes `%41`, and `+` if it stands for a space.
+/// Decodes percent escapes. With `plus`, `+` becomes a space.
 pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
     if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
         return Some(text.to_vec());
@@ -254,7 +254,7 @@ pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// In digits.
+/// Appends a number in decimal.
 pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
     let (mut digits, mut at) = ([0; 20], 20);
     loop {
@@ -268,7 +268,7 @@ pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.extend_from_slice(&digits[at..]);
 }
 
-/// Begins a response: headers follow, each by `put_header`, then `put_body`.
+/// Appends a status line. Continue with [`put_header`] and finish with [`put_body`].
 pub fn put_status(out: &mut Vec<u8>, status: u16) {
     if status == 200 {
         return out.extend_from_slice(b"HTTP/1.1 200 OK\r\n");
@@ -290,8 +290,7 @@ pub fn put_body(out: &mut Vec<u8>, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// Adds to a response that the connection ends with it, so that the client sends no other request there. `start`: where the
-/// response begins in `out`.
+/// Inserts `Connection: close` into the response that begins at `out[start]`.
 pub fn put_close(out: &mut Vec<u8>, start: usize) {
     if let Some(line) = out[start..].iter().position(|byte| *byte == b'\n') {
         let at = start + line + 1;
@@ -324,7 +323,7 @@ fn reason(status: u16) -> &'static str {
 mod tests {
     use super::*;
 
-    /// What one connection's bytes come to, however they are cut.
+    /// Feeds `stream` to a reader, `step` bytes at a time. Returns the requests and the reader's output.
     fn take(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
         let (mut requests, mut said, mut out) = (Requests::default(), Vec::new(), Vec::new());
         let (mut start, mut end) = (0, step.min(stream.len()));
@@ -398,7 +397,7 @@ mod tests {
         assert_eq!([many, long].map(|stream| take(stream.as_bytes(), 1000).0), [["431"], ["431"]]);
     }
 
-    /// All that has come of a request is kept until it is whole: a body of a megabyte took a hundred.
+    /// Regression: chunk extensions stay in the input, so a body of 1 MB could occupy 100 MB.
     #[test]
     fn what_stands_around_chunks_has_a_bound() {
         let stream = |note: usize| {

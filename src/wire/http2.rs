@@ -1,4 +1,4 @@
-//! HTTP/2's frames.
+//! HTTP/2 frames.
 
 use super::Malformed;
 
@@ -19,7 +19,7 @@ pub mod frame {
     pub const END_HEADERS: u8 = 4;
     pub const PADDED: u8 = 8;
     pub const PRIORITY: u8 = 32;
-    /// The longest frame that a peer takes unless it says otherwise.
+    /// The default maximum size of a frame's payload.
     pub const SIZE_MAX: usize = 16_384;
 }
 
@@ -31,7 +31,7 @@ pub mod setting {
     pub const MAX_FRAME_SIZE: u16 = 5;
 }
 
-/// Why a stream or a connection ends.
+/// The error codes of RST_STREAM and GOAWAY.
 pub mod error {
     pub const NO_ERROR: u32 = 0;
     pub const PROTOCOL_ERROR: u32 = 1;
@@ -85,7 +85,7 @@ pub fn take_frame(input: &[u8]) -> Result<Option<Frame<'_>>, Malformed> {
     Ok(body.map(|body| Frame { kind: head[3], flags: head[4], stream, body }))
 }
 
-/// The head of a frame with `length` bytes of content.
+/// The header of a frame with `length` bytes of payload.
 pub fn head(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; frame::HEAD] {
     let [_, a, b, c] = (length as u32).to_be_bytes();
     let [s, t, u, v] = stream.to_be_bytes();
@@ -114,7 +114,7 @@ pub fn put_reset(out: &mut Vec<u8>, stream: u32, error: u32) {
     out.extend_from_slice(&error.to_be_bytes());
 }
 
-/// Ends a connection: streams above `newest` were not looked at.
+/// Appends a GOAWAY frame, which states that streams above `newest` were not processed.
 pub fn put_goaway(out: &mut Vec<u8>, newest: u32, error: u32, why: &[u8]) {
     put_head(out, 8 + why.len(), frame::GOAWAY, 0, 0);
     out.extend_from_slice(&newest.to_be_bytes());

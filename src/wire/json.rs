@@ -1,5 +1,4 @@
-//! Protocol buffers as JSON and back, as proto3 maps them: 64-bit numbers are strings, bytes are base64, enums names,
-//! and what has its default is left out.
+//! The proto3 JSON mapping. 64-bit numbers are strings, bytes are base64, enums are names, and default values are omitted.
 
 use std::borrow::Cow;
 
@@ -12,7 +11,7 @@ use serde_json::{Map, Value};
 use super::Malformed;
 use super::protobuf::{self, fields, put_field, put_whole_number, take_varint};
 
-/// What a message may have; and between which two numbers lie those of its fields of which it has one at most.
+/// A message's schema: its fields, and the first and last field number of its oneof.
 #[derive(Debug)]
 pub struct Message(pub &'static [Field], pub [u8; 2]);
 
@@ -31,23 +30,22 @@ pub enum Kind {
     Bool,
     Text,
     Bytes,
-    /// By the values' numbers.
+    /// The names of the values, indexed by number.
     Enum(&'static [&'static str]),
     Message(&'static Message),
 }
 
-/// Deeper than any request that means something.
+/// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 140;
 
-/// Clients leave padding out, and some use the other alphabet. Bits behind the last byte may be anything, as in Go.
+/// Clients may omit padding or use the URL-safe alphabet. As in Go, trailing bits are ignored.
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
     .with_decode_allow_trailing_bits(true);
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
-/// The values that a text holds, one after the other. An object that has a name twice is none: who reads the first of the
-/// two and who reads the last would see different requests.
+/// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which one wins.
 pub fn values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
     serde_json::Deserializer::from_slice(text).into_iter::<Strict>().map(|value| value.map(|value| value.0))
 }
@@ -118,7 +116,7 @@ fn bad(field: &Field, value: &Value) -> Malformed {
     Malformed(format!("{} cannot be {}", field.name, text.chars().take(80).collect::<String>()))
 }
 
-/// Appends the message that an object stands for. Names that it does not know are passed over.
+/// Converts a JSON object to a protobuf message and appends it. Ignores unknown fields.
 pub fn read(schema: &Message, value: &Value, out: &mut Vec<u8>) -> Result<(), Malformed> {
     read_within(schema, value, out, DEPTH_MAX)
 }
@@ -133,7 +131,7 @@ fn read_within(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -
         let Some(at) = schema.0.iter().position(|field| is_name(field.name, name)) else { continue };
         let field = &schema.0[at];
         if seen & 1 << at != 0 {
-            return Err(Malformed(format!("duplicate field {name:?}"))); // By its other name.
+            return Err(Malformed(format!("duplicate field {name:?}"))); // In its other spelling.
         }
         seen |= 1 << at;
         let is_of_one = (schema.1[0]..=schema.1[1]).contains(&field.number) && !value.is_null();
@@ -152,7 +150,7 @@ fn read_within(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -
     Ok(())
 }
 
-/// `range_end` is also called `rangeEnd`.
+/// Matches a field name in snake case (`range_end`) or camel case (`rangeEnd`).
 fn is_name(known: &str, said: &str) -> bool {
     if known == said {
         return true;
@@ -174,7 +172,7 @@ fn is_name(known: &str, said: &str) -> bool {
 
 fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), Malformed> {
     let wrong = || bad(field, value);
-    // Within a repeated field, and for who looks at a oneof, a default is said as well.
+    // Encode default values too: they matter in repeated fields and oneofs.
     let mut number = |number: u64| put_whole_number(out, field.number, number);
     match field.kind {
         Kind::Signed => {
@@ -188,7 +186,7 @@ fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Resu
         }
         Kind::Bool => number(u64::from(value.as_bool().ok_or_else(wrong)?)),
         Kind::Enum(names) => number(match value {
-            // A name that a later release may have is passed over, as unknown fields are.
+            // Ignore unknown enum names, like unknown fields.
             Value::String(text) => match names.iter().position(|name| name == text) {
                 Some(at) => at as u64,
                 None => return Ok(()),
@@ -197,7 +195,7 @@ fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Resu
         }),
         Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(wrong)?.as_bytes()),
         Kind::Bytes => {
-            // Padding is whole or left out.
+            // Padding must be complete or absent.
             let is_padded = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
             let text = value.as_str().filter(is_padded).ok_or_else(wrong)?;
             let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| wrong())?;
@@ -212,7 +210,7 @@ fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Resu
     Ok(())
 }
 
-/// The number that a string holds, or that there is without one.
+/// Parses the content of a string, so that numbers may be quoted. Returns other values unchanged.
 fn unquoted(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
         Value::String(text) if text.trim_ascii() != text => None,
@@ -221,12 +219,12 @@ fn unquoted(value: &Value) -> Option<Cow<'_, Value>> {
     }
 }
 
-/// Some write whole numbers as 1.0 or 1e3.
+/// Accepts integers written as 1.0 or 1e3.
 fn whole(value: &Value) -> Option<i64> {
     value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 9e15).map(|number| number as i64)
 }
 
-/// Why these bytes are no such message, in the words of Go's library.
+/// Validates a message against its schema. The error texts are those of Go's protobuf library.
 pub fn check(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
     let mut all = fields(message);
     for (number, value) in &mut all {
@@ -242,10 +240,10 @@ pub fn check(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
     if all.is_sound() { Ok(()) } else { Err(NO_MESSAGE) }
 }
 
-/// That library says it with this space or another, by the build.
+/// Go's error for a malformed message. Go varies the kind of space after the colon between builds.
 pub const NO_MESSAGE: &str = "proto: cannot parse invalid wire-format data";
 
-/// The object that a message stands for.
+/// Converts a protobuf message to a JSON object.
 pub fn write(schema: &Message, message: &[u8]) -> Value {
     let mut object = Map::new();
     for (number, value) in fields(message) {
@@ -283,8 +281,8 @@ fn write_one(kind: Kind, value: protobuf::Value<'_>) -> Value {
     }
 }
 
-/// Makes the tables of messages from lines such as `Pair { 1 key bytes, 2 count i64 }`. `Pair one_of 3 5 { ... }` has one of its
-/// fields 3 to 5.
+/// Declares message schemas, such as `Pair { 1 key bytes, 2 count i64 }`. In `Pair one_of 3 5 { ... }`, fields 3 to 5 form a
+/// oneof.
 #[macro_export]
 macro_rules! messages {
     ($($Name:ident $(one_of $from:literal $to:literal)? { $($number:literal $name:ident $kind:tt),* $(,)? })*) => {
@@ -306,7 +304,7 @@ macro_rules! messages {
     };
     (@kind i64) => { $crate::json::Kind::Signed };
     (@kind u64) => { $crate::json::Kind::Unsigned };
-    // JSON's own numbers hold these, as they do those of enums.
+    // A u32 is a plain JSON number, like an enum value without a name.
     (@kind u32) => { $crate::json::Kind::Enum(&[]) };
     (@kind bool) => { $crate::json::Kind::Bool };
     (@kind text) => { $crate::json::Kind::Text };
@@ -361,7 +359,7 @@ mod tests {
             (&[0x2a, 1, b'x'][..], Ok(())),
             (&[0x2a, 1, 0xff], Err("string field contains invalid UTF-8")),
             (&[0x0a, 2, 0x0a, 5], Err(NO_MESSAGE)),
-            (&[0x3a, 2, 0x0a, 5], Ok(())), // Of a field that it does not know.
+            (&[0x3a, 2, 0x0a, 5], Ok(())), // An unknown field is not validated.
             (&[0x0a], Err(NO_MESSAGE)),
         ] {
             assert_eq!(check(&OUTER, bytes), wanted, "{bytes:?}");

@@ -18,7 +18,7 @@ mod tables;
 pub mod tar;
 pub mod websocket;
 
-/// The other side does not speak the protocol.
+/// The input violates its protocol or format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub String);

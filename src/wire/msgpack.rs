@@ -1,12 +1,12 @@
-//! MessagePack as Go's programs write it: texts and bytes are the same, and what has names is a map.
+//! MessagePack as Go programs write it: strings and bytes are one type, and structs are maps.
 
 use serde_json::{Map, Value as Json};
 
 use super::Malformed;
 
-/// Values within values: nobody's records go deeper.
+/// The maximum nesting depth.
 const DEPTH_MAX: usize = 32;
-/// Of all that lie in one: each takes up to fifty bytes, and may stand for a single one.
+/// The maximum number of nested values. One byte of input can take up to 50 bytes of memory.
 const VALUES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -14,7 +14,7 @@ pub enum Value<'a> {
     Nil,
     Bool(bool),
     Whole(i64),
-    /// One that `Whole` has no room for.
+    /// An integer above `i64::MAX`.
     Large(u64),
     Float(f64),
     Raw(&'a [u8]),
@@ -22,9 +22,9 @@ pub enum Value<'a> {
     Map(Vec<(&'a [u8], Value<'a>)>),
 }
 
-/// Why there is no value.
+/// The reason why parsing stopped.
 enum Stop {
-    /// It goes on behind the last byte.
+    /// The input is incomplete.
     Ends,
     Bad(&'static str),
 }
@@ -35,13 +35,13 @@ fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], Stop> {
     Ok(found)
 }
 
-/// A number of so many bytes.
+/// Takes a big-endian number of `length` bytes.
 fn number(rest: &mut &[u8], length: usize) -> Result<u64, Stop> {
     Ok(bytes(rest, length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
 impl<'a> Value<'a> {
-    /// Takes the next one off the front. `None`: it is not all there.
+    /// Takes one value off the front of `input`. Returns `None` if it is incomplete.
     pub fn take(input: &mut &'a [u8]) -> Result<Option<Value<'a>>, Malformed> {
         let (mut rest, mut left) = (*input, VALUES_MAX);
         match Value::read(&mut rest, 0, &mut left) {
@@ -54,7 +54,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// `left`: so many more values there may be.
+    /// `left` is the number of values that may still be read.
     fn read(rest: &mut &'a [u8], depth: usize, left: &mut usize) -> Result<Value<'a>, Stop> {
         if depth > DEPTH_MAX {
             return Err(Stop::Bad("its values lie too deep in each other"));
@@ -74,7 +74,7 @@ impl<'a> Value<'a> {
                 let length = number(rest, 1 << (tag - 0xc4))? as usize;
                 Value::Raw(bytes(rest, length)?)
             }
-            // A value of an application's own kind: its type, then bytes.
+            // An extension: a type byte, then data.
             0xc7..=0xc9 => {
                 let length = number(rest, 1 << (tag - 0xc7))? as usize;
                 Value::Raw(&bytes(rest, length + 1)?[1..])
@@ -119,7 +119,7 @@ impl<'a> Value<'a> {
         Ok(Value::Map((0..length).map(&mut field).collect::<Result<_, _>>()?))
     }
 
-    /// A field of a map; `Nil` if there is none.
+    /// Looks up a field of a map. Returns `Nil` if it is absent.
     pub fn get(&self, name: &str) -> &Value<'a> {
         let fields = if let Value::Map(fields) = self { &fields[..] } else { &[] };
         fields.iter().find(|(said, _)| *said == name.as_bytes()).map_or(&Value::Nil, |(_, value)| value)
@@ -165,7 +165,7 @@ pub fn put_raw(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// What follows are so many names, each with its value.
+/// Appends the header of a map with `length` entries.
 pub fn put_map(out: &mut Vec<u8>, length: usize) {
     match length {
         0..16 => out.push(0x80 | length as u8),
@@ -187,7 +187,7 @@ pub fn put_number(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// A tag, and a number in so many bytes.
+/// Appends a tag and a big-endian number of `length` bytes.
 fn put_long(out: &mut Vec<u8>, tag: u8, number: u64, length: usize) {
     out.push(tag);
     out.extend_from_slice(&number.to_be_bytes()[8 - length..]);

@@ -1,7 +1,7 @@
-//! Regular expressions that clients send: in filters, events and templates of prepared queries.
+//! Regular expressions from clients: in filters, events and templates of prepared queries.
 //!
-//! A short text can take seconds to compile. So all of them come through `compile`. It refuses what takes long, and keeps what
-//! it has compiled, because the same texts come again and again.
+//! A short pattern can take seconds to compile, so all patterns go through [`compile`]. It rejects expensive patterns and caches
+//! the results.
 
 mod go;
 
@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use regex::{Captures, Error, Regex, RegexBuilder};
 
-/// Bytes of a text.
+/// The maximum length of a pattern, in bytes.
 const TEXT_MAX: usize = 4 << 10;
 
-/// Bytes of what it is compiled to. Then compiling takes less than a millisecond or two.
+/// The maximum size of a compiled pattern. This keeps compilation below about 2 ms.
 const SIZE_MAX: usize = 64 << 10;
 
-/// Patterns that each thread keeps at least: more than all events of the catalog have.
+/// Each thread caches at least this many patterns, which is more than the catalog's events can hold.
 const KEPT: usize = 800;
 
-/// What a pattern looks at of a text. Matching takes time for each byte of both.
+/// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
 const LOOKS: usize = 16 << 10;
 
 const TOO_LARGE: &str = "it is too large; write it shorter, or with fewer repetitions";
@@ -29,7 +29,7 @@ const TOO_LARGE: &str = "it is too large; write it shorter, or with fewer repeti
 #[derive(Clone, Debug)]
 pub struct Pattern(Arc<Regex>);
 
-/// What a text was compiled to, or why it cannot be.
+/// A compiled pattern or its compile error.
 type Compiled = Result<Pattern, String>;
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ thread_local! {
     static PATTERNS: RefCell<Patterns> = RefCell::default();
 }
 
-/// Compiles a text, unless that was done before. `Err`: why it cannot be, for the client that has sent it.
+/// Compiles a pattern or finds it in the cache. The error text is meant for the client.
 pub fn compile(text: &str) -> Compiled {
     if text.len() > TEXT_MAX {
         return Err(TOO_LARGE.into());
@@ -126,7 +126,7 @@ mod tests {
             assert_eq!(compile(text).unwrap_err(), TOO_LARGE, "{text:.80}");
         }
         let names = (0..40).map(|n| format!("db-{n}.example")).collect::<Vec<_>>().join("|");
-        // The first two took seconds when their classes were those of Unicode.
+        // The first two took seconds with Unicode classes.
         for text in [r"\w{200}", r"[\w-]{120}", "^geo-db-(.*?)-([^-]+?)$", "^[^-]{1,60}$", &names] {
             compile(text).unwrap_or_else(|why| panic!("{text}: {why}"));
         }

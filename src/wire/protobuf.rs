@@ -1,27 +1,27 @@
-//! Protocol buffers: messages read field by field where they lie, and written the same way.
+//! Protocol buffers, read and written field by field without intermediate structs.
 
-/// What a field holds, by its type on the wire.
+/// A field's value, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     Number(u64),
-    /// Of a width that does not depend on its value.
+    /// A fixed-width number of 32 or 64 bits.
     Fixed(u64),
     Bytes(&'a [u8]),
 }
 
 impl<'a> Value<'a> {
-    /// 0 for what is no number.
+    /// The varint, or 0 for another wire type.
     pub fn number(self) -> u64 {
         if let Value::Number(number) = self { number } else { 0 }
     }
 
-    /// Empty for what is no string, bytes or message.
+    /// The string, bytes or nested message. Empty for another wire type.
     pub fn bytes(self) -> &'a [u8] {
         if let Value::Bytes(bytes) = self { bytes } else { &[] }
     }
 }
 
-/// The fields of a message, up to the first byte that is none.
+/// An iterator over the fields of a message. It stops at the first malformed field.
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     rest: &'a [u8],
@@ -33,7 +33,7 @@ pub fn fields(message: &[u8]) -> Fields<'_> {
 }
 
 impl<'a> Fields<'a> {
-    /// All that was read so far was a message's fields.
+    /// Whether all input read so far was well-formed.
     pub fn is_sound(&self) -> bool {
         !self.is_broken
     }
@@ -95,12 +95,12 @@ pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Bytes that a number takes.
+/// The encoded size of a varint.
 pub fn varint_len(number: u64) -> usize {
     (64 - (number | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// What type a field has on the wire.
+/// Wire types.
 const NUMBER: u64 = 0;
 const BYTES: u64 = 2;
 
@@ -108,44 +108,44 @@ fn put_tag(out: &mut Vec<u8>, number: u8, kind: u64) {
     put_varint(out, u64::from(number) << 3 | kind);
 }
 
-/// Bytes that `put_bytes` appends, for fields whose number is below 16.
+/// The number of bytes that [`put_bytes`] appends for a field number below 16.
 pub fn bytes_len(bytes: &[u8]) -> usize {
     if bytes.is_empty() { 0 } else { 1 + varint_len(bytes.len() as u64) + bytes.len() }
 }
 
-/// Bytes that `put_number` appends, for fields whose number is below 16.
+/// The number of bytes that [`put_number`] appends for a field number below 16.
 pub fn number_len(number: u64) -> usize {
     if number == 0 { 0 } else { 1 + varint_len(number) }
 }
 
-/// A string, bytes or a message, also an empty one.
+/// Appends a length-delimited field, even if it is empty.
 pub fn put_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     put_tag(out, number, BYTES);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// The same, but an empty one is left out, as a field that has its default is.
+/// Appends a length-delimited field, unless it is empty.
 pub fn put_bytes(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         put_field(out, number, bytes);
     }
 }
 
-/// A number, left out if it is 0.
+/// Appends a varint field, unless it is 0.
 pub fn put_number(out: &mut Vec<u8>, number: u8, value: u64) {
     if value != 0 {
         put_whole_number(out, number, value);
     }
 }
 
-/// A number, also 0.
+/// Appends a varint field, even if it is 0.
 pub fn put_whole_number(out: &mut Vec<u8>, number: u8, value: u64) {
     put_tag(out, number, NUMBER);
     put_varint(out, value);
 }
 
-/// A message within a message, whose fields `write` appends.
+/// Appends a nested message, whose fields `write` appends.
 pub fn put_message(out: &mut Vec<u8>, number: u8, write: impl FnOnce(&mut Vec<u8>)) {
     put_tag(out, number, BYTES);
     out.push(0);
@@ -156,7 +156,7 @@ pub fn put_message(out: &mut Vec<u8>, number: u8, write: impl FnOnce(&mut Vec<u8
         out[start - 1] = length as u8;
         return;
     }
-    // Its length takes more than the one byte that was left for it.
+    // The length needs more than the one reserved byte.
     let more = varint_len(length as u64) - 1;
     out.resize(out.len() + more, 0);
     out.copy_within(start..start + length, start + more);
@@ -168,7 +168,7 @@ pub fn put_message(out: &mut Vec<u8>, number: u8, write: impl FnOnce(&mut Vec<u8
     out[start - 1 + more] &= 0x7f;
 }
 
-/// The first field of this number that is bytes: a message within a message.
+/// The first length-delimited field with this number, or an empty slice.
 pub fn within(message: &[u8], wanted: u64) -> &[u8] {
     let found = fields(message).find_map(|(field, value)| match value {
         Value::Bytes(bytes) if field == wanted => Some(bytes),
@@ -177,7 +177,7 @@ pub fn within(message: &[u8], wanted: u64) -> &[u8] {
     found.unwrap_or_default()
 }
 
-/// The first field of this number that is one; 0 where it is left out.
+/// The varint in the first field with this number, or 0.
 pub fn number_in(message: &[u8], wanted: u64) -> u64 {
     fields(message).find(|(field, _)| *field == wanted).map_or(0, |(_, value)| value.number())
 }

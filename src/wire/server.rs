@@ -1,8 +1,7 @@
-//! A server's side of an HTTP/2 connection, free of I/O: its streams, the windows of both directions, and what waits
-//! until the client reads.
+//! The server side of an HTTP/2 connection: streams, flow control and buffered output.
 //!
-//! Frames are always taken in, whatever waits to go out: a PING and a wider window wait for nobody. What a stream has
-//! to say beyond its client's windows stays with the stream.
+//! Input is processed even while output is blocked, so PING and WINDOW_UPDATE frames are never delayed. Output that exceeds the
+//! client's windows is buffered in its stream.
 
 use std::borrow::Cow;
 
@@ -13,44 +12,43 @@ use super::http2::{
     put_settings, put_window_update, setting, take_frame,
 };
 
-/// Content that a client may have under way on a stream, and on all of them.
+/// The receive windows of a stream and of the connection.
 const STREAM_WINDOW: u32 = 4 << 20;
 const WINDOW: u32 = 16 << 20;
-/// So much is taken before the client is told that it may send as much again.
+/// A window update is sent after this many bytes.
 const REFILL: i64 = 1 << 20;
-/// Streams that a client may have open. Some keep hundreds for as long as they live.
+/// The maximum number of concurrent streams. Some clients keep hundreds open permanently.
 pub const STREAMS_MAX: usize = 10_000;
-/// A header block in pieces may have so many bytes.
+/// The maximum size of a header block that spans several frames.
 const BLOCK_MAX: usize = 64 << 10;
-/// The longest frame written, also if the client takes longer ones.
+/// The largest frame written, even if the client accepts larger ones.
 const FRAME_MAX: usize = 64 << 10;
-/// How often a connection may have the widest window looked for among its streams: see `Server::set_windows`. Clients that
-/// mean well never do.
+/// How often a client may force a scan of all streams in `Server::set_windows`. Ordinary clients never cause one.
 const SEARCHES_MAX: u32 = 100;
 
-/// What a request's headers say.
+/// Collects the headers of a request.
 pub trait Head: Default {
     fn take(&mut self, name: &[u8], value: &[u8]);
 }
 
-/// What has come, one at a time.
+/// An event that [`Server::next`] reports to its caller.
 #[derive(Debug)]
 pub enum Event<'a, H> {
-    /// All whole frames are taken; the next one has so many bytes in all, as far as is known.
+    /// The next frame is incomplete and needs at least this many bytes of input.
     Need(usize),
-    /// A new stream: `open` it. `end`: that is all that the client sends.
+    /// A new stream: call [`Server::open`]. `end` is true if the request has no body.
     Request { stream: u32, head: H, end: bool },
-    /// Content of a stream that is open.
+    /// Data on an open stream.
     Content { stream: u32, bytes: &'a [u8], end: bool },
-    /// The client has given it up: `close` it.
+    /// The client has reset a stream: call [`Server::close`].
     Reset { stream: u32 },
-    /// Windows have opened: `pump`.
+    /// A send window may have grown: call [`Server::pump`].
     Window,
-    /// A stream too many was refused.
+    /// A stream was refused because of [`STREAMS_MAX`].
     Refused,
 }
 
-/// The connection cannot go on.
+/// A connection error. The connection must close.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     code: u32,
@@ -72,24 +70,24 @@ impl From<Malformed> for Fault {
 
 pub struct Server<C> {
     decoder: Decoder,
-    /// Ascending. Of one that is closed its place is left for a while.
+    /// Sorted by id. A closed stream leaves a tombstone, which is removed later.
     streams: Vec<Stream<C>>,
     closed: usize,
     newest: u32,
     greeted: bool,
-    /// A header block whose end has not come.
+    /// A header block that awaits CONTINUATION frames.
     block: Option<Block>,
-    /// Content that the client lets us send: on all streams together, and on a new one.
+    /// The connection's send window, and the initial send window of a stream.
     window: i64,
     stream_window: i64,
-    /// No stream has a wider `extra`.
+    /// An upper bound on the `extra` of all streams.
     extra_max: i64,
     searches: u32,
     frame_max: usize,
-    /// Content that the client may still send, and what it may be given back.
+    /// The connection's receive window, and the credit not yet returned to the client.
     allowed: i64,
     taken: i64,
-    /// Streams whose content waits, its bytes, and which of them is served first.
+    /// The number of streams with buffered output, the total size of that output, and the stream to serve next.
     waiting: usize,
     unsent: usize,
     next: u32,
@@ -103,17 +101,17 @@ struct Block {
 
 struct Stream<C> {
     id: u32,
-    /// `None`: it is closed.
+    /// `None` in a tombstone.
     call: Option<C>,
-    /// Its window is this much wider than `Server::stream_window`: what the client has added, less what was sent. So a new
-    /// initial window changes the windows of all streams at once.
+    /// The stream's send window minus `Server::stream_window`. Storing the difference lets a new initial window size apply to all
+    /// streams in constant time.
     extra: i64,
-    /// Content that waits, from `sent` on.
+    /// Buffered output. The first `sent` bytes have been written.
     content: Vec<u8>,
     sent: usize,
-    /// The trailers behind it.
+    /// The trailers to send after the buffered output.
     last: Option<Vec<u8>>,
-    /// The client has said all.
+    /// Whether the client has half-closed the stream.
     heard: bool,
     taken: i64,
 }
@@ -152,7 +150,7 @@ impl<C> Default for Server<C> {
 }
 
 impl<C> Server<C> {
-    /// Takes frames off the front of `input` up to the first that the caller has to hear of.
+    /// Consumes frames from `input` until one yields an event. Writes acknowledgements and window updates to `out`.
     pub fn next<'a, H: Head>(
         &mut self,
         input: &mut &'a [u8],
@@ -253,7 +251,7 @@ impl<C> Server<C> {
                 }
                 return Ok((self.waiting > 0).then_some(Event::Window));
             }
-            _ => {} // Acknowledgements, priorities, farewells, and what a later version may add.
+            _ => {} // Ignore acknowledgements, PRIORITY, GOAWAY and unknown frame types.
         }
         Ok(None)
     }
@@ -276,7 +274,7 @@ impl<C> Server<C> {
             }
             return Ok(Some(Event::Request { stream, head, end }));
         }
-        // Trailers. There is nothing in a client's that matters, but that they end the stream.
+        // Request trailers. They matter only because they end the stream.
         Ok(self.at(stream).filter(|_| end).map(|at| {
             self.streams[at].heard = true;
             Event::Content { stream, bytes: &[], end: true }
@@ -306,7 +304,7 @@ impl<C> Server<C> {
                 &body[1..end.ok_or_else(|| fault(error::PROTOCOL_ERROR, "more padding than frame"))?]
             }
         };
-        let Some(at) = self.at(stream) else { return Ok(None) }; // It is closed: that was on its way.
+        let Some(at) = self.at(stream) else { return Ok(None) }; // The data was in flight when the stream closed.
         let its = &mut self.streams[at];
         if std::mem::replace(&mut its.heard, end) {
             return Err(fault(error::STREAM_CLOSED, "content behind the end of a stream"));
@@ -330,14 +328,14 @@ impl<C> Server<C> {
                     return Err(fault(error::PROTOCOL_ERROR, "frames shorter than HTTP/2 has them"));
                 }
                 setting::MAX_FRAME_SIZE => self.frame_max = (value as usize).min(FRAME_MAX),
-                _ => {} // No table is used in what is written here.
+                _ => {} // The table size is irrelevant: the encoder uses no dynamic table.
             }
         }
         Ok(())
     }
 
-    /// The windows of all streams begin at so many bytes. None may become too wide by that: only if one could, the streams
-    /// are looked at.
+    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `extra_max` cannot rule
+    /// that out.
     fn set_windows(&mut self, value: i64) -> Result<(), Fault> {
         let most = i64::from(WINDOW_MAX);
         if value <= most && value + self.extra_max > most {
@@ -357,7 +355,7 @@ impl<C> Server<C> {
         Ok(())
     }
 
-    /// Content is done with: its client may send as much again.
+    /// Returns flow-control credit for processed data.
     fn give(&mut self, bytes: i64, out: &mut Vec<u8>) {
         self.taken += bytes;
         if self.taken > REFILL {
@@ -366,7 +364,7 @@ impl<C> Server<C> {
         }
     }
 
-    /// So many bytes of content cannot be worked on yet: until they are `released`, their client sends less.
+    /// Applies backpressure: withholds the credit for `bytes` of data until [`Server::release`] returns it.
     pub fn withhold(&mut self, bytes: usize) {
         self.taken -= bytes as i64;
     }
@@ -380,7 +378,7 @@ impl<C> Server<C> {
         found.filter(|at| self.streams[*at].call.is_some())
     }
 
-    /// Moving up all that lie behind it would let a client that resets thousands hold up its lane.
+    /// Replaces a stream with a tombstone. Shifting the later streams would make mass resets take quadratic time.
     fn take_out(&mut self, at: usize) -> Stream<C> {
         let closed = Stream::new(self.streams[at].id, None, true);
         let stream = std::mem::replace(&mut self.streams[at], closed);
@@ -391,7 +389,7 @@ impl<C> Server<C> {
         stream
     }
 
-    /// A `Request` has a call from now on.
+    /// Accepts the stream of an [`Event::Request`] and attaches the caller's state to it.
     pub fn open(&mut self, id: u32, end: bool, call: C) {
         if self.closed > self.streams.len() / 2 {
             self.streams.retain(|stream| stream.call.is_some());
@@ -408,7 +406,7 @@ impl<C> Server<C> {
         self.streams.iter_mut().filter_map(|stream| Some((stream.id, stream.call.as_mut()?)))
     }
 
-    /// Forgets a stream, and what waits on it.
+    /// Removes a stream and discards its buffered output.
     pub fn close(&mut self, stream: u32) -> Option<C> {
         let stream = self.take_out(self.at(stream)?);
         if stream.unsent() > 0 {
@@ -417,7 +415,7 @@ impl<C> Server<C> {
         stream.call
     }
 
-    /// Content that waits on this stream; on all of them.
+    /// The size of a stream's buffered output.
     pub fn unsent_of(&self, stream: u32) -> usize {
         self.at(stream).map_or(0, |at| self.streams[at].unsent())
     }
@@ -426,19 +424,18 @@ impl<C> Server<C> {
         self.unsent
     }
 
-    /// Its response is complete, and only waits for the client to read.
+    /// Whether the stream's response is complete but still buffered.
     pub fn is_answered(&self, stream: u32) -> bool {
         self.at(stream).is_some_and(|at| self.streams[at].last.is_some())
     }
 
-    /// The headers in front of a response's content.
+    /// Writes the headers of a response.
     pub fn begin(&mut self, stream: u32, headers: &[u8], out: &mut Vec<u8>) {
         put_head(out, headers.len(), frame::HEADERS, frame::END_HEADERS, stream);
         out.extend_from_slice(headers);
     }
 
-    /// Appends content to a stream that is open: `write` appends it. What the windows, or `room` in `out`, do not let
-    /// through waits.
+    /// Sends the data that `write` appends on an open stream. Data beyond the send windows or beyond `room` bytes is buffered.
     pub fn send(&mut self, stream: u32, room: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let Some(at) = self.at(stream) else { return };
         let its = &mut self.streams[at];
@@ -464,7 +461,7 @@ impl<C> Server<C> {
         self.pump_one(at, room, out);
     }
 
-    /// Ends a stream with these headers, behind all its content; with none, if there are none.
+    /// Ends a stream after its buffered output, with `trailers` unless they are empty.
     pub fn finish(&mut self, stream: u32, trailers: &[u8], out: &mut Vec<u8>) {
         let Some(at) = self.at(stream) else { return };
         if self.streams[at].unsent() > 0 {
@@ -485,12 +482,11 @@ impl<C> Server<C> {
             }
         }
         if !stream.heard {
-            put_reset(out, stream.id, error::NO_ERROR); // It need not say the rest.
+            put_reset(out, stream.id, error::NO_ERROR); // Stops the rest of the request.
         }
     }
 
-    /// Sends what waits, as far as the windows and `room` allow, one stream after the other. True: more would go with
-    /// more room.
+    /// Sends buffered output in round-robin order, within the send windows and `room`. Returns true if `room` was the limit.
     pub fn pump(&mut self, room: usize, out: &mut Vec<u8>) -> bool {
         let most = out.len().saturating_add(room);
         let mut at = self.streams.partition_point(|stream| stream.id < self.next);
@@ -539,13 +535,13 @@ impl<C> Server<C> {
         }
     }
 
-    /// The last word on a connection that cannot go on.
+    /// Writes the GOAWAY frame for a connection error.
     pub fn say_goodbye(&self, fault: &Fault, out: &mut Vec<u8>) {
         put_goaway(out, self.newest, fault.code, fault.why.as_bytes());
     }
 }
 
-/// Makes frames of what lies behind one head: each gets its own, and what follows moves back for it.
+/// Splits the DATA frame at `out[start..]` in place into frames of at most `most` bytes.
 fn split(out: &mut Vec<u8>, start: usize, most: usize, stream: u32) {
     let content = start + frame::HEAD;
     let length = out.len() - content;

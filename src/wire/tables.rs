@@ -1,6 +1,6 @@
 //! The two tables of RFC 7541, appendices A and B.
 
-/// Entry 1 comes first.
+/// The static table. Element 0 has the HPACK index 1.
 pub const STATIC: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),
@@ -65,7 +65,7 @@ pub const STATIC: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// How many bits Huffman's code has for each byte. The code is canonical: shorter ones first, then by byte.
+/// The length of each byte's Huffman code. The code is canonical: sorted by length, then by byte.
 pub const BITS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28,
     28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6,

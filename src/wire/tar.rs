@@ -1,24 +1,24 @@
-//! Archives of plain files (POSIX ustar), as they come and go.
+//! Headers of tar archives (POSIX ustar) that hold regular files.
 
 use super::Malformed;
 
-/// All lies in blocks of this size.
+/// An archive consists of blocks of this size.
 pub const BLOCK: usize = 512;
 
-/// What ends an archive.
+/// The end-of-archive marker.
 pub const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 
-/// Bytes behind a file of this size.
+/// The number of padding bytes after a file of this size.
 pub fn padding(size: u64) -> usize {
     (BLOCK - size as usize % BLOCK) % BLOCK
 }
 
-/// Appends the block in front of a file.
+/// Appends the header block of a file.
 pub fn put_head(out: &mut Vec<u8>, name: &str, size: u64) {
     let mut head = [0; BLOCK];
     let mut put = |at: usize, text: &[u8]| head[at..at + text.len()].copy_from_slice(text);
     put(0, name.as_bytes());
-    // Who may read it, and whose it is.
+    // Mode, owner and group.
     [(100, b"0000600\0"), (108, b"0000000\0"), (116, b"0000000\0")]
         .iter()
         .for_each(|(at, text)| put(*at, *text));
@@ -36,7 +36,7 @@ pub fn put_head(out: &mut Vec<u8>, name: &str, size: u64) {
     out.extend_from_slice(&head);
 }
 
-/// Name and size of the file behind a block. `None`: the archive ends.
+/// Reads a file's name and size from its header block. Returns `None` at the end of the archive.
 pub fn read_head(head: &[u8; BLOCK]) -> Result<Option<(String, u64)>, Malformed> {
     if head.iter().all(|byte| *byte == 0) {
         return Ok(None);

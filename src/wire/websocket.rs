@@ -1,10 +1,10 @@
-//! WebSocket (RFC 6455), a server's side, free of I/O.
+//! The server side of WebSocket (RFC 6455).
 
 use base64::Engine;
 
 use super::Malformed;
 
-/// What a client's frame can be.
+/// Opcodes.
 mod op {
     pub const MORE: u8 = 0;
     pub const TEXT: u8 = 1;
@@ -14,38 +14,38 @@ mod op {
     pub const PONG: u8 = 10;
 }
 
-/// The frame is its message's last.
+/// Marks the last frame of a message.
 const FIN: u8 = 0x80;
 const MASKED: u8 = 0x80;
-/// A frame that is no part of a message has no more.
+/// The maximum payload of a control frame.
 const CONTROL_MAX: usize = 125;
 
-/// Why a connection ends.
+/// The status codes of a close frame.
 pub mod reason {
     pub const NORMAL: u16 = 1000;
     pub const PROTOCOL: u16 = 1002;
     pub const TOO_BIG: u16 = 1009;
 }
 
-/// What the client has said.
+/// The result of reading one message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Less than a frame, which has so many bytes in all, as far as is known.
+    /// The next frame is incomplete and needs at least this many bytes of input.
     Need(usize),
     Message(Vec<u8>),
-    /// It wants to end; that was answered.
+    /// The client has sent a close frame, and the reply has been written.
     Close,
 }
 
-/// One connection's input. A message may come in several frames, and pings between them.
+/// The reader of one connection. A message may span several frames, with pings between them.
 #[derive(Debug, Default)]
 pub struct Socket {
     message: Option<Vec<u8>>,
 }
 
 impl Socket {
-    /// Takes frames off the front of `input`, up to a whole message of `max` bytes at most. Answers go to `out`, also to
-    /// frames that cannot be.
+    /// Consumes frames until a message of at most `max` bytes is complete. Writes pongs and close frames to `out`, including the
+    /// close frame for a protocol error.
     pub fn next(&mut self, input: &mut &[u8], out: &mut Vec<u8>, max: usize) -> Result<Heard, Malformed> {
         loop {
             let heard = self.take(input, out, max).map_err(|(code, why)| {
@@ -138,7 +138,7 @@ pub fn put_close(out: &mut Vec<u8>, code: u16, why: &[u8]) {
     put(out, op::CLOSE, &[&code.to_be_bytes(), why].concat());
 }
 
-/// What a server says to the client's `Sec-WebSocket-Key`.
+/// Computes `Sec-WebSocket-Accept` from the client's `Sec-WebSocket-Key`.
 pub fn accept(key: &[u8]) -> String {
     let text = [key, b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"].concat();
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &text);

@@ -1,5 +1,5 @@
-//! Consul's filter language: `Service.Tags contains "eu" and not Meta.canary is empty`. An expression is checked against
-//! what the rows of an endpoint have before any row is looked at.
+//! Consul's filter language, such as `Service.Tags contains "eu" and not Meta.canary is empty`. An expression is type-checked
+//! against the endpoint's schema before it is evaluated on any row.
 
 mod parse;
 
@@ -8,14 +8,14 @@ use serde_json::Value;
 
 use super::pattern::{self, Pattern};
 
-/// What a selector may lead to. Fields that rows leave out have their type's empty value.
+/// The type of a field. A field that a row omits has its type's zero value.
 #[derive(Debug, PartialEq)]
 pub enum Shape {
     Text,
     Whole,
     Bool,
     Texts,
-    /// One element that fits is enough.
+    /// A list of structs. A test succeeds if any element matches.
     List(&'static Fields),
     Map(&'static Shape),
     Struct(&'static Fields),
@@ -23,7 +23,7 @@ pub enum Shape {
 
 pub type Fields = [(&'static str, Shape)];
 
-/// Patterns of one filter, each of which is compiled and tried on each row.
+/// The maximum number of regular expressions in a filter.
 const PATTERNS_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ enum Wanted {
 }
 
 impl Filter {
-    /// The error is worded as Consul words it.
+    /// Parses and type-checks a filter. The error texts are Consul's.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, String> {
         let mut patterns = 0;
         let mut test = |found: parse::Match| {
@@ -105,13 +105,13 @@ impl Test {
         match shape {
             _ if path.is_empty() => self.is_met(shape, value) != self.negated,
             Shape::Struct(fields) => self.among(fields, path, value),
-            // Of an empty list no element fits, whatever is asked.
+            // An empty list never matches, even for a negated test.
             Shape::List(fields) => value
                 .and_then(Value::as_array)
                 .is_some_and(|all| all.iter().any(|one| self.among(fields, path, Some(one)))),
             Shape::Map(of) => match value.and_then(|value| value.get(&path[0])) {
                 Some(value) => self.holds(of, &path[1..], Some(value)),
-                // As Consul has it, a pattern matches what is not there.
+                // As in Consul, every pattern matches an absent key.
                 None => match self.wanted {
                     Wanted::Equal(_) | Wanted::Holds(_) => self.negated,
                     Wanted::Empty => !self.negated,
@@ -166,7 +166,7 @@ fn shape_of(fields: &'static Fields, path: &[String]) -> Result<&'static Shape, 
     found.ok_or_else(|| invalid(0))
 }
 
-/// As Go reads one.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

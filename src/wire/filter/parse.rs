@@ -1,6 +1,6 @@
-//! The text of a filter, taken apart: `or` binds less than `and`, that less than `not`.
+//! The parser of filters. `not` has the highest precedence, then `and`, then `or`.
 
-/// Parentheses and `not`s within each other: more than anybody writes, and few enough for a thread's stack.
+/// The maximum nesting depth of parentheses and `not`. It protects the stack.
 const DEPTH_MAX: u32 = 100;
 
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub enum Tree<T> {
     Leaf(T),
 }
 
-/// A comparison as it stands in the text.
+/// A comparison before type checking.
 #[derive(Debug, PartialEq)]
 pub struct Match {
     pub path: Vec<String>,
@@ -23,14 +23,14 @@ pub struct Match {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Operator {
     Equal,
-    /// `VALUE in SELECTOR` and `SELECTOR contains VALUE` are one.
+    /// Either `VALUE in SELECTOR` or `SELECTOR contains VALUE`.
     In,
     Matches,
     Empty,
 }
 
 impl Operator {
-    /// As Consul's errors call it.
+    /// The operator's name in Consul's error texts.
     pub fn name(self, negated: bool) -> &'static str {
         match (self, negated) {
             (Operator::Equal, false) => "Equal",
@@ -80,9 +80,9 @@ struct Parser<'a> {
     at: usize,
 }
 
-/// A word of the text that can stand on either side of an operator.
+/// One side of a comparison.
 enum Operand {
-    /// A selector or, where a value is wanted, its text.
+    /// A selector, or an unquoted string where a value is expected.
     Path(Vec<String>),
     Value(String),
 }
@@ -99,7 +99,7 @@ impl<'a> Parser<'a> {
         Err(format!("{line}:{column} ({}): no match found, expected: {what}", self.at))
     }
 
-    /// False: there is none.
+    /// Skips whitespace. Returns false if there was none.
     fn space(&mut self) -> bool {
         let rest = self.rest().trim_start_matches([' ', '\t', '\r', '\n']);
         let from = std::mem::replace(&mut self.at, self.text.len() - rest.len());
@@ -112,7 +112,7 @@ impl<'a> Parser<'a> {
         found
     }
 
-    /// Takes these words with space before, between and behind them, or nothing.
+    /// Consumes these words, each surrounded by whitespace. Consumes nothing on a mismatch.
     fn words(&mut self, words: &[&str]) -> bool {
         let from = self.at;
         let found = words.iter().all(|word| self.space() && self.take(word)) && self.space();
@@ -173,7 +173,7 @@ impl<'a> Parser<'a> {
         Ok(Match { path, operator, negated, value })
     }
 
-    /// What may stand behind a selector.
+    /// Parses the operator after a selector, and whether it is negated.
     fn operator(&mut self) -> Result<(Operator, bool), String> {
         let from = self.at;
         self.space();
@@ -254,7 +254,7 @@ impl<'a> Parser<'a> {
         Ok(rest[..end].into())
     }
 
-    /// Between back quotes as it stands, between double ones with escapes.
+    /// Parses a string: raw in backquotes, or with escapes in double quotes.
     fn quoted(&mut self) -> Result<String, String> {
         let rest = self.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {

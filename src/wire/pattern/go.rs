@@ -1,13 +1,13 @@
-//! Patterns as Go reads them, and so Consul, written for the library that compiles them here.
+//! Translates patterns from Go's syntax, which Consul uses, to that of the `regex` crate. In Go:
 //!
-//! - Classes such as `\w` have ASCII characters only. In Unicode they have hundreds of ranges.
-//! - There are no classes within classes.
+//! - Classes such as `\w` match only ASCII. Their Unicode versions have hundreds of ranges.
+//! - Classes do not nest.
 //! - Flags are `i`, `m`, `s` and `U`.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Classes with many characters that one pattern may have. Each takes a tenth of a millisecond.
+/// The maximum number of large classes in a pattern. Each takes about 0.1 ms to compile.
 const WIDE_MAX: usize = 16;
 
 const TOO_WIDE: &str = "it has too many classes of Unicode";
@@ -18,13 +18,13 @@ struct Reader<'a> {
     rest: Peekable<Chars<'a>>,
     out: String,
     in_class: bool,
-    /// Classes with many characters.
+    /// The number of large classes so far.
     wide: usize,
     /// All flags that are set or unset anywhere.
     flags: String,
 }
 
-/// `Err`: why it cannot be compiled here.
+/// Translates a pattern, or explains why it is not supported.
 pub fn read(text: &str) -> Result<String, String> {
     let (rest, out) = (text.chars().peekable(), String::with_capacity(text.len()));
     let mut reader = Reader { rest, out, in_class: false, wide: 0, flags: String::new() };
@@ -34,7 +34,7 @@ pub fn read(text: &str) -> Result<String, String> {
     if let Some(unknown) = reader.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
         return Err(format!("there is no flag {unknown:?}"));
     }
-    // To ignore the case of a class, all its characters are gone through, one by one: up to 20 ms for each class.
+    // Case folding visits every character of a class, which takes up to 20 ms for a large one.
     match reader.flags.contains('i') {
         true if reader.wide > 0 => Err(TOO_WIDE_TO_FOLD.into()),
         false if reader.wide > WIDE_MAX => Err(TOO_WIDE.into()),
@@ -58,7 +58,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A group has flags behind `(?`, or a name.
+    /// Records the flags after `(?`, unless this is a named group.
     fn take_flags(&mut self) {
         self.out.push('(');
         let mut ahead = self.rest.clone();
@@ -73,11 +73,11 @@ impl Reader<'_> {
         self.out.push('[');
         self.out.extend(self.rest.next_if_eq(&'^'));
         if self.rest.next_if_eq(&']').is_some() {
-            self.out.push_str("\\]"); // The first one is a character.
+            self.out.push_str("\\]"); // A leading `]` is a literal.
         }
     }
 
-    /// A class such as `[:alpha:]` within another.
+    /// Copies a POSIX class such as `[:alpha:]`.
     fn take_named(&mut self) {
         self.out.push('[');
         for letter in self.rest.by_ref() {
@@ -139,7 +139,7 @@ mod tests {
         assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
     }
 
-    /// Five hundred of the first took three seconds.
+    /// Regression: 500 copies of the first class took three seconds to compile.
     #[test]
     fn classes_that_take_long_to_fold_are_refused() {
         assert_eq!(read("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");

@@ -28,7 +28,7 @@ fn data(stream: u32, bytes: &[u8], flags: u8) -> Vec<u8> {
     out
 }
 
-/// What came of these bytes, in words, with the last `Need` left out.
+/// Feeds `input` to the server and describes the events, except the final `Need`.
 fn hear(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, Fault> {
     let mut said = Vec::new();
     loop {
@@ -128,7 +128,7 @@ fn content_waits_for_its_clients_windows_and_for_room() {
     let sent: usize = frames(&out).iter().map(|one| one.3).sum();
     assert_eq!((sent, server.unsent(), server.unsent_of(1)), (65_535, 34_465, 34_465));
     assert!(frames(&out).iter().all(|one| one.3 <= frame::SIZE_MAX));
-    // The connection's window is used up by the first: the second waits as well.
+    // The first stream has used up the connection's window, so the second waits too.
     out.clear();
     server.send(3, usize::MAX, &mut out, |out| out.extend_from_slice(b"short"));
     assert_eq!((out.len(), server.unsent()), (0, 34_470));
@@ -159,7 +159,7 @@ fn what_a_client_may_send_is_given_back_as_it_is_taken() {
     }
     let more = frames(&out).iter().filter(|one| one.0 == frame::WINDOW_UPDATE && one.2 == 0).count();
     assert!(more >= 20, "a client with 32 MB to say is never held up: {more}");
-    // What is withheld is not given back.
+    // Withheld credit is not returned.
     server.withhold(15 << 20);
     let mut stopped = None;
     for nth in 0..2000 {
@@ -225,7 +225,7 @@ fn streams_that_are_given_up_take_what_waits_with_them() {
     assert_eq!(hear(&mut server, &data(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
 }
 
-/// Each reset moved all streams behind it: a buffer full of them held up its lane for a tenth of a second.
+/// Regression: each reset shifted all later streams, so a buffer full of resets blocked the lane for 0.1 s.
 #[test]
 fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
@@ -258,7 +258,7 @@ fn long_content_is_split_where_it_lies() {
     }
 }
 
-/// Each entry visited each stream: half a megabyte of settings stopped all other clients for seconds.
+/// Regression: each setting visited every stream, so 500 KB of settings blocked all other clients for seconds.
 #[test]
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     let (mut server, mut out) = greeted();
@@ -299,7 +299,7 @@ fn an_initial_window_makes_no_stream_too_wide() {
     for (values, fits) in [
         (&[WINDOW_MAX - 1_000][..], true),
         (&[WINDOW_MAX - 999], false),
-        // The entries count one after the other.
+        // Settings apply in order.
         (&[WINDOW_MAX, 0], false),
         (&[WINDOW_MAX + 1], false),
     ] {
