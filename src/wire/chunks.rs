@@ -32,11 +32,11 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, Mal
                 Ok(Chunk::Last)
             }
             Ok(Status::Partial) if input.len() < TRAILERS_MAX => Ok(Chunk::Need(input.len() + 1)),
-            _ => bad("what follows the last chunk is no headers"),
+            _ => bad("the trailers after the last chunk are invalid"),
         };
     }
     if length > max as u64 {
-        return bad("the body is longer than it may be");
+        return bad("the body is too large");
     }
     let end = head + length as usize;
     match input.get(end..end + 2) {
@@ -46,7 +46,7 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, Mal
             *input = &input[end + 2..];
             Ok(Chunk::Bytes(bytes))
         }
-        Some(_) => bad("a chunk is longer than its length"),
+        Some(_) => bad("a chunk is longer than its declared length"),
     }
 }
 

@@ -114,7 +114,7 @@ impl Grpc {
                     heard.push(Heard::Ended(stream, RESET, "reset".into()));
                 }
                 frame::GOAWAY => {
-                    return Err(format!("the server says farewell: {}", found.body.escape_ascii()));
+                    return Err(format!("the server sent GOAWAY: {}", found.body.escape_ascii()));
                 }
                 frame::HEADERS => {
                     let (mut code, mut text) = (None, String::new());
@@ -128,7 +128,7 @@ impl Grpc {
                     let block = found.content().map_err(|why| why.0)?;
                     self.headers.decode(block, each).map_err(|why| why.0)?;
                     if ends && self.calls.remove(&stream).is_some() {
-                        let code = code.ok_or("a call ends without a code")?;
+                        let code = code.ok_or("a call ended without grpc-status")?;
                         heard.push(Heard::Ended(stream, code, text));
                     }
                 }

@@ -10,7 +10,7 @@ const DEPTH_MAX: u32 = 64;
 
 pub fn parse(text: &str) -> Result<Map<String, Value>, Malformed> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text).map_err(|why| Malformed(format!("it is no JSON object: {why}")));
+        return serde_json::from_str(text).map_err(|why| Malformed(format!("invalid JSON object: {why}")));
     }
     let mut parser = Parser { text, at: 0 };
     let items = parser.items(DEPTH_MAX)?;
@@ -130,7 +130,7 @@ impl<'a> Parser<'a> {
                 self.at += end;
                 Ok(value)
             }
-            None => self.wants("a value: a text in quotes, a number, true, false, a list or an object"),
+            None => self.wants("a value: a quoted string, a number, true, false, a list or an object"),
         }
     }
 
@@ -158,10 +158,10 @@ impl<'a> Parser<'a> {
             ends || c == '\n'
         });
         let Some(end) = end.filter(|end| rest.as_bytes()[end + 1] == b'"') else {
-            return self.wants("a text that ends in its line");
+            return self.wants("a string that ends on the same line");
         };
         let Ok(text) = serde_json::from_str(&rest[..end + 2].replace('\t', "\\t")) else {
-            return self.wants("a text with valid escapes");
+            return self.wants("a string with valid escapes");
         };
         self.at += end + 2;
         Ok(text)
@@ -172,7 +172,7 @@ impl<'a> Parser<'a> {
         let is_indented = self.take("-");
         let rest = self.rest();
         let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
-            return self.wants("the name that ends this text");
+            return self.wants("a heredoc delimiter");
         };
         let mut lines = Vec::new();
         for line in body.split_inclusive('\n') {
@@ -184,7 +184,7 @@ impl<'a> Parser<'a> {
             }
             lines.push(line);
         }
-        self.wants("the line that ends this text")
+        self.wants("the closing line of this heredoc")
     }
 }
 
@@ -259,13 +259,13 @@ mod tests {
         for (text, why) in [
             ("acl", "at 1:4: \"=\", \"{\" or a label is expected"),
             ("a = 1\nkey \"x\" {\n policy = read\n}", "at 3:11: a value"),
-            ("a = \"x\n\"", "at 1:5: a text that ends in its line"),
+            ("a = \"x\n\"", "at 1:5: a string that ends on the same line"),
             ("a { b = 1", "at 1:10: a name or \"}\""),
             ("a = [1 2]", "at 1:8: \",\" or \"]\""),
-            ("a = <<END\nx\n", "the line that ends this text"),
+            ("a = <<END\nx\n", "the closing line of this heredoc"),
             ("/* x", "the end of this comment"),
             ("}", "at 1:1: a name"),
-            ("{\"a\": }", "it is no JSON object"),
+            ("{\"a\": }", "invalid JSON object"),
         ] {
             let found = parse(text).expect_err(text).to_string();
             assert!(found.contains(why), "{text}: {found}");

@@ -40,7 +40,7 @@ impl Entry {
 }
 
 fn broken(what: &str) -> Malformed {
-    Malformed(format!("a header block that does not parse: {what}"))
+    Malformed(format!("invalid header block: {what}"))
 }
 
 impl Decoder {
@@ -50,26 +50,26 @@ impl Decoder {
         let mut total = 0;
         while let Some(&first) = block.first() {
             if first & 0x80 != 0 {
-                let index = take_int(&mut block, 7).ok_or_else(|| broken("an index"))?;
+                let index = take_int(&mut block, 7).ok_or_else(|| broken("malformed index"))?;
                 let (name, value) = self.entry(index)?;
                 total += name.len() + value.len() + ENTRY;
                 each(name, value);
             } else if first & 0xe0 == 0x20 {
                 let bound = take_int(&mut block, 5).filter(|bound| *bound <= TABLE);
-                self.bound = Some(bound.ok_or_else(|| broken("a table that is too large"))?);
+                self.bound = Some(bound.ok_or_else(|| broken("the dynamic table is too large"))?);
                 self.evict(0);
             } else {
                 let is_kept = first & 0x40 != 0;
-                let index =
-                    take_int(&mut block, if is_kept { 6 } else { 4 }).ok_or_else(|| broken("an index"))?;
+                let index = take_int(&mut block, if is_kept { 6 } else { 4 })
+                    .ok_or_else(|| broken("malformed index"))?;
                 let mut text = std::mem::take(&mut self.spare);
                 text.clear();
                 match index {
-                    0 => take_string(&mut block, &mut text).ok_or_else(|| broken("a name"))?,
+                    0 => take_string(&mut block, &mut text).ok_or_else(|| broken("malformed name"))?,
                     _ => text.extend_from_slice(self.entry(index)?.0),
                 }
                 let name = text.len();
-                take_string(&mut block, &mut text).ok_or_else(|| broken("a value"))?;
+                take_string(&mut block, &mut text).ok_or_else(|| broken("malformed value"))?;
                 total += text.len() + ENTRY;
                 each(&text[..name], &text[name..]);
                 match is_kept {
@@ -78,7 +78,7 @@ impl Decoder {
                 }
             }
             if total > BLOCK_MAX {
-                return Err(broken("more headers than are taken"));
+                return Err(broken("the headers are too large"));
             }
         }
         Ok(())
@@ -90,7 +90,7 @@ impl Decoder {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
         let kept = index.checked_sub(STATIC.len() + 1).and_then(|at| self.entries.get(at));
-        kept.map(|entry| entry.text.split_at(entry.name)).ok_or_else(|| broken("an entry that is not there"))
+        kept.map(|entry| entry.text.split_at(entry.name)).ok_or_else(|| broken("unknown table index"))
     }
 
     fn keep(&mut self, entry: Entry) {

@@ -134,14 +134,14 @@ fn read_head<'a, 'h>(
         Ok(httparse::Status::Complete(length)) if length <= HEAD_MAX => length,
         Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Err(Front::Need(bytes.len() + 1)),
         Ok(_) | Err(httparse::Error::TooManyHeaders) => {
-            return Err(Front::Bad(431, "more headers than are taken"));
+            return Err(Front::Bad(431, "the request headers are too large"));
         }
-        Err(_) => return Err(Front::Bad(400, "this is not HTTP")),
+        Err(_) => return Err(Front::Bad(400, "the request is not valid HTTP")),
     };
     let (method, target) = (request.method.unwrap_or_default(), request.path.unwrap_or_default());
     let (headers, is_old) = (Headers(request.headers), request.version == Some(0));
     let closes = headers.closes(is_old);
-    let body = headers.body().ok_or(Front::Bad(400, "the body's length cannot be known"))?;
+    let body = headers.body().ok_or(Front::Bad(400, "Content-Length or Transfer-Encoding is invalid"))?;
     Ok(Head { length, method, target, headers, closes, is_old, body })
 }
 
@@ -183,7 +183,7 @@ impl Requests {
             };
         let (length, in_chunks) = body;
         if length > body_max {
-            return Front::Bad(413, "the body is longer than it may be");
+            return Front::Bad(413, "the request body is too large");
         }
         let is_whole = !in_chunks && bytes.len() >= head + length;
         if !is_whole && headers.has("expect", "100-continue") && !self.invited {
@@ -217,7 +217,7 @@ impl Requests {
                     let taken = bytes.len() - rest.len() - growing.seen;
                     growing.excess = (growing.excess + taken).saturating_sub(AROUND + 2 * part.len());
                     if growing.excess > EXCESS_MAX {
-                        return Err(Front::Bad(400, "the body's chunks are mostly no body"));
+                        return Err(Front::Bad(400, "the chunked body has too much overhead"));
                     }
                 }
                 Ok(Chunk::Last) => {
@@ -225,7 +225,7 @@ impl Requests {
                     return Ok(*self.growing.take().expect("just seen"));
                 }
                 Err(_) => {
-                    return Err(Front::Bad(400, "the body's chunks are broken, or longer than it may be"));
+                    return Err(Front::Bad(400, "the chunked body is malformed or too large"));
                 }
             }
             growing.seen = bytes.len() - rest.len();

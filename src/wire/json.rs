@@ -122,7 +122,7 @@ pub fn read(schema: &Message, value: &Value, out: &mut Vec<u8>) -> Result<(), Ma
 }
 
 fn read_within(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), Malformed> {
-    let Value::Object(object) = value else { return Err(Malformed("an object is wanted".into())) };
+    let Value::Object(object) = value else { return Err(Malformed("expected a JSON object".into())) };
     if depth == 0 {
         return Err(Malformed("the request is nested too deeply".into()));
     }
@@ -136,7 +136,7 @@ fn read_within(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -
         seen |= 1 << at;
         let is_of_one = (schema.1[0]..=schema.1[1]).contains(&field.number) && !value.is_null();
         if is_of_one && std::mem::replace(&mut has_one, true) {
-            return Err(Malformed(format!("{name} cannot be set beside another one of its kind")));
+            return Err(Malformed(format!("{name} cannot be set beside another field of the same oneof")));
         }
         match value {
             Value::Null => {}

@@ -57,9 +57,9 @@ impl<'a> Value<'a> {
     /// `left` is the number of values that may still be read.
     fn read(rest: &mut &'a [u8], depth: usize, left: &mut usize) -> Result<Value<'a>, Stop> {
         if depth > DEPTH_MAX {
-            return Err(Stop::Bad("its values lie too deep in each other"));
+            return Err(Stop::Bad("MessagePack values are nested too deeply"));
         }
-        *left = left.checked_sub(1).ok_or(Stop::Bad("it has too many values"))?;
+        *left = left.checked_sub(1).ok_or(Stop::Bad("a MessagePack value has too many elements"))?;
         let tag = bytes(rest, 1)?[0];
         let signed =
             |number: u64, length: u32| Value::Whole(((number << (64 - length)) as i64) >> (64 - length));
@@ -103,7 +103,7 @@ impl<'a> Value<'a> {
                 Value::map(rest, length, depth, left)?
             }
             0xe0..=0xff => Value::Whole((tag as i8).into()),
-            0xc1 => return Err(Stop::Bad("it is no MessagePack")),
+            0xc1 => return Err(Stop::Bad("invalid MessagePack tag")),
         })
     }
 
@@ -114,7 +114,7 @@ impl<'a> Value<'a> {
     fn map(rest: &mut &'a [u8], length: usize, depth: usize, left: &mut usize) -> Result<Value<'a>, Stop> {
         let mut field = |_| match Value::read(rest, depth + 1, left)? {
             Value::Raw(name) => Ok((name, Value::read(rest, depth + 1, left)?)),
-            _ => Err(Stop::Bad("a field's name is no text")),
+            _ => Err(Stop::Bad("a MessagePack map key is not a string")),
         };
         Ok(Value::Map((0..length).map(&mut field).collect::<Result<_, _>>()?))
     }

@@ -24,7 +24,7 @@ const KEPT: usize = 800;
 /// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
 const LOOKS: usize = 16 << 10;
 
-const TOO_LARGE: &str = "it is too large; write it shorter, or with fewer repetitions";
+const TOO_LARGE: &str = "the pattern is too large; shorten it or use fewer repetitions";
 
 #[derive(Clone, Debug)]
 pub struct Pattern(Arc<Regex>);

@@ -60,7 +60,7 @@ fn fault(code: u32, why: &'static str) -> Fault {
 }
 
 const TOO_WIDE: Fault =
-    Fault { code: error::FLOW_CONTROL_ERROR, why: Cow::Borrowed("a window beyond 2 GiB") };
+    Fault { code: error::FLOW_CONTROL_ERROR, why: Cow::Borrowed("a window exceeds 2 GiB") };
 
 impl From<Malformed> for Fault {
     fn from(Malformed(why): Malformed) -> Fault {
@@ -159,7 +159,7 @@ impl<C> Server<C> {
         if !self.greeted {
             let known = input.len().min(PREFACE.len());
             if input[..known] != PREFACE[..known] {
-                return Err(fault(error::PROTOCOL_ERROR, "it does not begin as HTTP/2 does"));
+                return Err(fault(error::PROTOCOL_ERROR, "invalid HTTP/2 connection preface"));
             }
             if known < PREFACE.len() {
                 return Ok(Event::Need(PREFACE.len()));
@@ -195,7 +195,7 @@ impl<C> Server<C> {
         match kind {
             frame::HEADERS => {
                 if stream % 2 == 0 {
-                    return Err(fault(error::PROTOCOL_ERROR, "a client's streams have odd numbers"));
+                    return Err(fault(error::PROTOCOL_ERROR, "client stream ids must be odd"));
                 }
                 let (end, bytes) = (flags & frame::END_STREAM != 0, found.content()?);
                 if flags & frame::END_HEADERS != 0 {
@@ -205,9 +205,9 @@ impl<C> Server<C> {
             }
             frame::CONTINUATION => {
                 let block = self.block.as_mut().filter(|block| block.stream == stream);
-                let block = block.ok_or_else(|| fault(error::PROTOCOL_ERROR, "a continuation of nothing"))?;
+                let block = block.ok_or_else(|| fault(error::PROTOCOL_ERROR, "unexpected CONTINUATION"))?;
                 if block.bytes.len() + body.len() > BLOCK_MAX {
-                    return Err(fault(error::ENHANCE_YOUR_CALM, "more headers than are taken"));
+                    return Err(fault(error::ENHANCE_YOUR_CALM, "the headers are too large"));
                 }
                 block.bytes.extend_from_slice(body);
                 if flags & frame::END_HEADERS != 0 {
@@ -226,7 +226,7 @@ impl<C> Server<C> {
                 return Ok(Some(Event::Window));
             }
             frame::PING if body.len() != 8 => {
-                return Err(fault(error::FRAME_SIZE_ERROR, "a PING has eight bytes"));
+                return Err(fault(error::FRAME_SIZE_ERROR, "a PING must have eight bytes"));
             }
             frame::PING if flags & frame::ACK == 0 => {
                 put_head(out, 8, frame::PING, frame::ACK, 0);
@@ -289,25 +289,25 @@ impl<C> Server<C> {
         let length = found.body.len() as i64;
         self.allowed -= length;
         if self.allowed < 0 {
-            return Err(fault(error::FLOW_CONTROL_ERROR, "more than the windows allow"));
+            return Err(fault(error::FLOW_CONTROL_ERROR, "DATA exceeds the flow-control window"));
         }
         self.give(length, out);
         let (stream, end) = (found.stream, found.flags & frame::END_STREAM != 0);
         if stream == 0 || stream > self.newest {
-            return Err(fault(error::PROTOCOL_ERROR, "content for a stream that was never opened"));
+            return Err(fault(error::PROTOCOL_ERROR, "DATA on a stream that was never opened"));
         }
         let bytes = match (found.flags & frame::PADDED, found.body) {
             (0, body) => body,
             (_, body) => {
                 let pad = body.first().map_or(0, |pad| usize::from(*pad));
                 let end = body.len().checked_sub(pad).filter(|end| *end > 0);
-                &body[1..end.ok_or_else(|| fault(error::PROTOCOL_ERROR, "more padding than frame"))?]
+                &body[1..end.ok_or_else(|| fault(error::PROTOCOL_ERROR, "padding exceeds the frame"))?]
             }
         };
         let Some(at) = self.at(stream) else { return Ok(None) }; // The data was in flight when the stream closed.
         let its = &mut self.streams[at];
         if std::mem::replace(&mut its.heard, end) {
-            return Err(fault(error::STREAM_CLOSED, "content behind the end of a stream"));
+            return Err(fault(error::STREAM_CLOSED, "DATA after the end of a stream"));
         }
         its.taken += length;
         if its.taken > REFILL && !end {
@@ -318,14 +318,14 @@ impl<C> Server<C> {
 
     fn on_settings(&mut self, body: &[u8]) -> Result<(), Fault> {
         let (all, []) = body.as_chunks::<6>() else {
-            return Err(fault(error::FRAME_SIZE_ERROR, "settings of a length that cannot be"));
+            return Err(fault(error::FRAME_SIZE_ERROR, "invalid length of SETTINGS"));
         };
         for [a, b, value @ ..] in all {
             let value = u32::from_be_bytes(*value);
             match u16::from_be_bytes([*a, *b]) {
                 setting::INITIAL_WINDOW_SIZE => self.set_windows(i64::from(value))?,
                 setting::MAX_FRAME_SIZE if (value as usize) < frame::SIZE_MAX => {
-                    return Err(fault(error::PROTOCOL_ERROR, "frames shorter than HTTP/2 has them"));
+                    return Err(fault(error::PROTOCOL_ERROR, "MAX_FRAME_SIZE is below 16384"));
                 }
                 setting::MAX_FRAME_SIZE => self.frame_max = (value as usize).min(FRAME_MAX),
                 _ => {} // The table size is irrelevant: the encoder uses no dynamic table.
@@ -341,10 +341,7 @@ impl<C> Server<C> {
         if value <= most && value + self.extra_max > most {
             self.searches += 1;
             if self.searches > SEARCHES_MAX {
-                return Err(fault(
-                    error::ENHANCE_YOUR_CALM,
-                    "more changes of the initial window than are taken",
-                ));
+                return Err(fault(error::ENHANCE_YOUR_CALM, "too many changes of the initial window size"));
             }
             self.extra_max = self.streams.iter().map(|stream| stream.extra).max().unwrap_or(0).max(0);
         }

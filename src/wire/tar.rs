@@ -45,7 +45,7 @@ pub fn read_head(head: &[u8; BLOCK]) -> Result<Option<(String, u64)>, Malformed>
         let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         String::from_utf8_lossy(&field[..end]).trim().to_string()
     };
-    let bad = || Malformed("it is no archive of files".into());
+    let bad = || Malformed("invalid tar header".into());
     let size = match head[124] {
         0x80 => u64::from_be_bytes(head[128..136].try_into().expect("8 bytes")),
         _ => u64::from_str_radix(&text(&head[124..136]), 8).map_err(|_| bad())?,

@@ -70,13 +70,13 @@ impl Socket {
         };
         let (kind, fin, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
         if first & 0x70 != 0 {
-            return wrong("bits are set that no extension was agreed on for");
+            return wrong("reserved bits are set");
         }
         if second & MASKED == 0 {
-            return wrong("a client's frames are masked");
+            return wrong("client frames must be masked");
         }
         if kind >= op::CLOSE && (!fin || length > CONTROL_MAX) {
-            return wrong("a control frame comes whole, with 125 bytes at most");
+            return wrong("a control frame is fragmented or exceeds 125 bytes");
         }
         let wide = if length == 126 { 2 } else { 8 * usize::from(length == 127) };
         let Some((words, rest)) = rest.split_at_checked(wide) else { return Ok(Some(Heard::Need(2 + wide))) };
@@ -108,7 +108,7 @@ impl Socket {
                 put(out, op::CLOSE, &said);
                 return Ok(Some(Heard::Close));
             }
-            _ => return wrong("a frame that has no place there"),
+            _ => return wrong("unexpected opcode"),
         }
         Ok(if fin { self.message.take().map(Heard::Message) } else { None })
     }

@@ -461,7 +461,7 @@ pub(super) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> Result<(), Refusal
 }
 
 fn malformed() -> Refusal {
-    refusal(code::INTERNAL, "the state has answered with something that is no reply")
+    refusal(code::INTERNAL, "the state machine returned a malformed reply")
 }
 
 pub(super) fn sound_reply(mut bytes: &[u8]) -> Result<Reply<'_>, Refusal> {

@@ -82,21 +82,27 @@ impl Options {
                     let known = PAIRS.iter().map(|pair| pair.0).chain(SECRETS.iter().map(|one| one.0));
                     let all: Vec<_> = known.collect();
                     let found = all.iter().find(|name| **name == value);
-                    options.method = found
-                        .ok_or_else(|| format!("no sign-method {value:?}; one of {}", all.join(", ")))?;
+                    options.method = found.ok_or_else(|| {
+                        format!("unknown sign-method {value:?}; use one of {}", all.join(", "))
+                    })?;
                 }
                 "pub-key" => options.public = Some(value.into()),
                 "priv-key" => options.private = Some(value.into()),
                 "ttl" => {
-                    options.ttl_s = seconds(value).ok_or_else(|| format!("no ttl {value:?}, such as 5m"))?
+                    options.ttl_s = seconds(value)
+                        .ok_or_else(|| format!("invalid ttl {value:?}; use a duration such as 5m"))?
                 }
-                _ => return Err(format!("no option {key:?}; sign-method, pub-key, priv-key, ttl")),
+                _ => {
+                    return Err(format!("unknown option {key:?}; use sign-method, pub-key, priv-key or ttl"));
+                }
             }
         }
         match &options {
-            Options { method: "", .. } => Err("sign-method is missing, such as RS256".into()),
+            Options { method: "", .. } => {
+                Err("sign-method is missing; add sign-method=RS256, for example".into())
+            }
             Options { private: None, public, method, .. } if public.is_none() || method.starts_with('H') => {
-                Err("priv-key is missing: the file of the key that signs".into())
+                Err("priv-key is missing; set it to the file with the signing key".into())
             }
             _ => Ok(Some(options)),
         }
@@ -130,26 +136,26 @@ impl Jwt {
             let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
-        let pair = PAIRS.iter().find(|pair| pair.0 == method).expect("options name a method that there is");
+        let pair = PAIRS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
         let (_, scheme, algorithm) = *pair;
         let private = private.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem)
                 .map_err(|why| format!("priv-key cannot be read: {why}"))?;
-            let key = any_supported_type(&key).map_err(|why| format!("priv-key is of no use: {why}"))?;
+            let key = any_supported_type(&key).map_err(|why| format!("priv-key is not supported: {why}"))?;
             let fits = key.choose_scheme(&[scheme]).is_some();
-            if fits { Ok(key) } else { Err(format!("priv-key is no key for {method}")) }
+            if fits { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
         });
         let private = private.transpose()?;
         let own = private.as_ref().and_then(|key| bits(&key.public_key()?));
         let given = public.map(|pem| {
             let info = SubjectPublicKeyInfoDer::from_pem_slice(pem);
             let info =
-                info.map_err(|why| format!("pub-key cannot be read: {why}; it begins BEGIN PUBLIC KEY"))?;
-            bits(&info).ok_or_else(|| "pub-key is no public key".to_owned())
+                info.map_err(|why| format!("pub-key cannot be read: {why}; expected BEGIN PUBLIC KEY"))?;
+            bits(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
         });
         let public = match (own, given.transpose()?) {
-            (Some(own), Some(given)) if own != given => return Err("pub-key is not that of priv-key".into()),
-            (own, given) => own.or(given).ok_or("there is no key")?,
+            (Some(own), Some(given)) if own != given => return Err("pub-key does not match priv-key".into()),
+            (own, given) => own.or(given).ok_or("set pub-key or priv-key")?,
         };
         let private = private.map(|key| (key, scheme));
         let key = Key::Pair { public: UnparsedPublicKey::new(algorithm, public), private };

@@ -173,15 +173,15 @@ impl Moment {
         let (member, minor) = (format!("{:x}", self.member), minor());
         let minor = minor.strip_suffix(".0").unwrap_or(&minor);
         for (name, help, label) in [
-            ("etcd_server_id", "This member.", ("server_id", &member[..])),
-            ("etcd_server_version", "The release whose behaviour this is.", ("server_version", VERSION)),
-            ("etcd_cluster_version", "What its minor version is.", ("cluster_version", minor)),
+            ("etcd_server_id", "The id of this member.", ("server_id", &member[..])),
+            ("etcd_server_version", "The compatible etcd release.", ("server_version", VERSION)),
+            ("etcd_cluster_version", "The compatible etcd minor version.", ("cluster_version", minor)),
         ] {
             text.named(Kind::Gauge, name, help, &[label], 1);
         }
         let size = self.bytes;
         for (name, help, value) in [
-            ("server_has_leader", "1 if this node hears from a leader.", u64::from(self.has_leader)),
+            ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
             ("server_is_leader", "1 on the leader.", u64::from(self.leads)),
             ("server_is_learner", "1 on a learner.", u64::from(self.learns)),
             (
@@ -194,16 +194,20 @@ impl Moment {
                 "Batches of the log that this node has applied.",
                 self.applied,
             ),
-            ("mvcc_db_total_size_in_bytes", "Keys and their history.", size),
-            ("mvcc_db_total_size_in_use_in_bytes", "The same: space comes back by itself.", size),
-            ("server_quota_backend_bytes", "What they may take; 0: any size.", self.quota),
-            ("debugging_mvcc_keys_total", "Keys that there are.", self.keys),
+            ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),
+            (
+                "mvcc_db_total_size_in_use_in_bytes",
+                "Equal to the total size: there is no fragmentation.",
+                size,
+            ),
+            ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota),
+            ("debugging_mvcc_keys_total", "Number of keys.", self.keys),
             ("debugging_mvcc_current_revision", "The newest revision.", self.revision),
-            ("debugging_mvcc_compact_revision", "The last one that was compacted.", self.compacted),
+            ("debugging_mvcc_compact_revision", "The revision of the last compaction.", self.compacted),
         ] {
             text.foreign(&format!("etcd_{name}"), help, value);
         }
-        text.gauge("etcd_leases", "Leases that there are.", &[], self.leases);
+        text.gauge("etcd_leases", "Number of leases.", &[], self.leases);
     }
 }
 
@@ -216,25 +220,25 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
         (
             Kind::Total,
             "server_leader_changes_seen_total",
-            "Times that a leader came to lead.",
+            "Leader changes that this node has seen.",
             sum(&|lane| &lane.leaders),
         ),
         (
             Kind::Total,
             "network_client_grpc_received_bytes_total",
-            "Messages from clients.",
+            "Message bytes received from clients.",
             sum(&|lane| &lane.received),
         ),
         (
             Kind::Total,
             "network_client_grpc_sent_bytes_total",
-            "Messages to clients.",
+            "Message bytes sent to clients.",
             sum(&|lane| &lane.sent),
         ),
         (
             Kind::Gauge,
             "debugging_mvcc_watcher_total",
-            "Watches that there are.",
+            "Number of watches.",
             sum(&|lane| &lane.limits.watches),
         ),
     ] {
@@ -253,17 +257,17 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
         };
         let mut labels = vec![("grpc_method", *name), ("grpc_service", *service), ("grpc_type", kind)];
         let started = sum(&|lane| &lane.calls[at].started);
-        text.named(Kind::Total, "grpc_server_started_total", "Calls that came.", &labels, started);
+        text.named(Kind::Total, "grpc_server_started_total", "Calls started.", &labels, started);
         if started == 0 {
             continue; // Series for unused methods would fill most of the page.
         }
         let took = lanes.iter().map(|lane| &lane.calls[at].took);
-        text.bounded("grpc_server_handling_seconds", "From a call's beginning to its end.", &labels, took);
+        text.bounded("grpc_server_handling_seconds", "Duration of calls.", &labels, took);
         labels.insert(0, ("grpc_code", ""));
         for (code, name) in CODES.iter().enumerate() {
             labels[0].1 = name;
             let ended = sum(&|lane| &lane.calls[at].ended[code]);
-            text.named(Kind::Total, "grpc_server_handled_total", "Calls that ended.", &labels, ended);
+            text.named(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, ended);
         }
     }
 }
@@ -271,20 +275,20 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
 /// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
 /// batch.
 pub fn write_house(text: &mut Text, house: &Counted) {
-    let fsync = "What a batch waits for this node's disk.";
+    let fsync = "Time that a batch waits for this node's disk.";
     text.buckets("etcd_disk_wal_fsync_duration_seconds", fsync, &house.disk);
-    let commit = "What a batch waits until it is applied.";
+    let commit = "Time that a batch waits until it is applied.";
     text.buckets("etcd_disk_backend_commit_duration_seconds", commit, &house.apply);
     for (id, trip) in (0..=u8::MAX).zip(house.trips.iter()) {
         let name = "etcd_network_peer_round_trip_time_seconds";
         let to = format!("{:x}", member_id(cluster_id(house.cluster), id));
-        let help = "From a leader's question to a member's answer.";
+        let help = "Round-trip time from the leader to a member.";
         text.bounded(name, help, &[("To", &to)], std::iter::once(trip));
     }
     let all = (house.totals)();
     for (kind, name, help, value) in [
-        (Kind::Gauge, "server_proposals_pending", "Writes under way.", all.writes_pending),
-        (Kind::Total, "server_proposals_failed_total", "Writes of unknown fate.", all.writes_unknown),
+        (Kind::Gauge, "server_proposals_pending", "Pending writes.", all.writes_pending),
+        (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", all.writes_unknown),
         (
             Kind::Total,
             "server_read_indexes_failed_total",

@@ -65,9 +65,9 @@ impl Grpc {
         let has_answer = self.server.unsent_of(stream) > 0;
         let call = self.server.call(stream).filter(|call| !call.method.is_patient())?;
         Some(match call.doing {
-            _ if has_answer => "its client has not read the response",
-            Doing::Listening => "its client has not sent all of it",
-            Doing::Parked => "too much waited for its client to read, or too many requests were under way",
+            _ if has_answer => "the client has not read the response",
+            Doing::Listening => "the client has not sent the whole request",
+            Doing::Parked => "the client had too much unread output, or too many requests were pending",
             _ => "the cluster has not answered",
         })
     }

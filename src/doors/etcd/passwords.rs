@@ -70,7 +70,7 @@ impl Passwords {
 
     /// Queues a job. Returns false if the queue is full.
     pub fn ask(&self, lane: u8, number: u64, what: What) -> bool {
-        let mut tasks = self.tasks.lock().expect("nobody panics with it");
+        let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         if tasks.len() >= TASKS_MAX {
             return false;
         }
@@ -88,7 +88,7 @@ impl Passwords {
         if !done.any.swap(false, Ordering::Acquire) {
             return Vec::new();
         }
-        std::mem::take(&mut *done.all.lock().expect("nobody panics with it"))
+        std::mem::take(&mut *done.all.lock().expect("the lock is not poisoned"))
     }
 
     pub fn has_done(&self, lane: u8) -> bool {
@@ -97,11 +97,11 @@ impl Passwords {
 
     /// Waits for a job and runs it on the calling thread. Returns the lane to wake.
     pub fn work(&self) -> u8 {
-        let mut tasks = self.tasks.lock().expect("nobody panics with it");
+        let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         while tasks.is_empty() {
-            tasks = self.wake.wait(tasks).expect("nobody panics with it");
+            tasks = self.wake.wait(tasks).expect("the lock is not poisoned");
         }
-        let Task { lane, number, what } = tasks.pop_front().expect("just seen");
+        let Task { lane, number, what } = tasks.pop_front().expect("the queue is not empty");
         drop(tasks);
         let hash = match what {
             What::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
@@ -117,7 +117,7 @@ impl Passwords {
             }
         };
         let done = &self.lanes[usize::from(lane)];
-        done.all.lock().expect("nobody panics with it").push((number, hash));
+        done.all.lock().expect("the lock is not poisoned").push((number, hash));
         done.any.store(true, Ordering::Release);
         lane
     }

@@ -88,7 +88,7 @@ impl Plain {
         };
         if said.has("upgrade", "websocket") && asked.target.starts_with("/v3/") {
             let Some(token) = upgrade(said, out) else {
-                return Front::Bad(400, "WebSocket begins with a key, in version 13\n");
+                return Front::Bad(400, "a WebSocket handshake needs a key and version 13\n");
             };
             self.socket = Some(Socket::default());
             (asked.verb, asked.token) = ("POST".into(), token.or(asked.token));

@@ -213,7 +213,8 @@ impl Session {
     ) -> Result<(), Refusal> {
         let Some(call) = self.grpc().server.call(stream) else { return Ok(()) };
         let method = call.method;
-        let found = Found::open(reply.body).ok_or(refusal(code::INTERNAL, "a range that does not parse"))?;
+        let found = Found::open(reply.body)
+            .ok_or(refusal(code::INTERNAL, "the state machine returned a malformed range"))?;
         if matches!(method, Method::Leader | Method::Observe) {
             return self.on_leader(door, cx, stream, recipe, reply, found.bytes);
         }

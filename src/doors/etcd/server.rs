@@ -39,7 +39,9 @@ impl FromStr for History {
             _ => None,
         };
         let why = || {
-            format!("{text:?} is no time such as 10h, 30m or 5s, no number of revisions, nor all or budget")
+            format!(
+                "{text:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget"
+            )
         };
         keep.map(History).ok_or_else(why)
     }
@@ -145,13 +147,13 @@ impl quorate_door::Server for Server {
     fn lane(&self, origin: Origin) -> Etcd {
         let (config, addresses) = (self.config.clone(), self.addresses.clone());
         let door = Etcd::new(origin.lane(), config, addresses, self.passwords.clone());
-        self.counts.lock().expect("nobody panics with it").push(door.counts());
+        self.counts.lock().expect("the lock is not poisoned").push(door.counts());
         door
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
     fn count(&self, house: &Arc<Counted>) {
-        let (house, lanes) = (house.clone(), self.counts.lock().expect("nobody panics with it").clone());
+        let (house, lanes) = (house.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
         self.passwords.show(Box::new(move |text| {
             (house.process)(text);
             metrics::write(text, &lanes);

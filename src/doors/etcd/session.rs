@@ -186,7 +186,7 @@ impl Session {
                 Ok(Event::Refused) => door.counts.limits.streams_refused.add(1),
                 Err(fault) => {
                     self.grpc().server.say_goodbye(&fault, cx.out());
-                    cx.hang_up("it does not speak HTTP/2 as one should");
+                    cx.hang_up("the client violated the HTTP/2 protocol");
                     break Stop::Session;
                 }
             }

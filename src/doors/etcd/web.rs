@@ -140,14 +140,14 @@ impl Session {
             let grpc = self.grpc();
             let stream = grpc.last;
             let is_busy = grpc.server.call(stream).is_some();
-            let Some(plain) = &mut grpc.plain else { unreachable!("its caller has looked") };
+            let Some(plain) = &mut grpc.plain else { unreachable!("the connection uses HTTP/1.1") };
             if let Some(socket) = &mut plain.socket {
                 match socket.next(&mut rest, cx.out(), BODY_MAX) {
                     Ok(Heard::Need(bytes)) => break Stop::Frame(bytes),
                     Ok(Heard::Message(text)) => self.on_body(door, cx, stream, &text, false),
                     Ok(Heard::Close) | Err(_) => {
                         self.forget(door, cx, stream);
-                        cx.hang_up("its WebSocket is closed");
+                        cx.hang_up("the WebSocket was closed");
                     }
                 }
                 continue;
@@ -172,7 +172,7 @@ impl Session {
                 }
                 Front::Bad(status, text) => {
                     plain.refuse(cx.out(), status, TEXT, text);
-                    cx.hang_up("it does not speak HTTP as one should");
+                    cx.hang_up("the client sent an invalid HTTP request");
                 }
             }
         };
@@ -252,7 +252,11 @@ impl Session {
             _ => return,
         };
         if body.len() + bytes.len() > BODY_MAX {
-            return self.refuse(cx, stream, &refusal(code::RESOURCE_EXHAUSTED, "a body has at most 4 MiB"));
+            return self.refuse(
+                cx,
+                stream,
+                &refusal(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"),
+            );
         }
         body.extend_from_slice(bytes);
         if !end && !talks {
@@ -388,7 +392,7 @@ impl Session {
         let Some(plain) = &mut grpc.plain else { return grpc.server.finish(stream, &[], cx.out()) };
         grpc.server.close(stream);
         if plain.end(cx.out()) {
-            cx.hang_up("its client wants the connection closed");
+            cx.hang_up("the client asked to close the connection");
         }
     }
 }

@@ -225,7 +225,7 @@ pub fn encode(op: Op) -> Result<Vec<u8>, Refusal> {
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
         Some(Ok(())) => Ok(payload),
         Some(Err(status)) => Err(status.into()),
-        None => Err(refusal(code::INTERNAL, "a request that cannot be encoded")),
+        None => Err(refusal(code::INTERNAL, "the request could not be encoded as a command")),
     }
 }
 

@@ -10,9 +10,9 @@ use std::str::Chars;
 /// The maximum number of large classes in a pattern. Each takes about 0.1 ms to compile.
 const WIDE_MAX: usize = 16;
 
-const TOO_WIDE: &str = "it has too many classes of Unicode";
+const TOO_WIDE: &str = "the pattern has too many Unicode classes";
 const TOO_WIDE_TO_FOLD: &str =
-    "with (?i), a class has ASCII characters only, and none such as \\W or \\p within it";
+    "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p";
 
 struct Reader<'a> {
     rest: Peekable<Chars<'a>>,
@@ -32,7 +32,7 @@ pub fn read(text: &str) -> Result<String, String> {
         reader.take(letter);
     }
     if let Some(unknown) = reader.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
-        return Err(format!("there is no flag {unknown:?}"));
+        return Err(format!("unknown flag {unknown:?}"));
     }
     // Case folding visits every character of a class, which takes up to 20 ms for a large one.
     match reader.flags.contains('i') {
@@ -149,6 +149,6 @@ mod tests {
             assert_eq!(read(text).unwrap_err(), TOO_WIDE_TO_FOLD, "{text}");
         }
         assert_eq!(read(&r"\pL".repeat(WIDE_MAX + 1)).unwrap_err(), TOO_WIDE);
-        assert_eq!(read("(?x)#[\n[[^a]b]").unwrap_err(), "there is no flag 'x'");
+        assert_eq!(read("(?x)#[\n[[^a]b]").unwrap_err(), "unknown flag 'x'");
     }
 }

@@ -79,7 +79,7 @@ fn clean(path: &str) -> Result<Vec<u8>, Fault> {
     if path.len() > PATH_MAX || path.contains(&0) {
         return Err(Fault::new(
             210,
-            format!("a path has at most {PATH_MAX} bytes, and none of them is zero"),
+            format!("a path must not exceed {PATH_MAX} bytes or contain a zero byte"),
         ));
     }
     Ok(path)

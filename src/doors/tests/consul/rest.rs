@@ -222,8 +222,8 @@ fn patterns_have_a_bound_and_are_compiled_once() {
     }
     assert_eq!(pattern::built(), built);
     let (status, why, _) = run("PUT /v1/event/fire/x?node=%5CpL%7B900%7D", "");
-    assert!(status == 500 && why.starts_with("Invalid node filter: it is too large"), "{why}");
+    assert!(status == 500 && why.starts_with("Invalid node filter: the pattern is too large"), "{why}");
     let (status, why, _) = run("POST /v1/query", &template(r"\pL{900}"));
-    let wanted = "raft apply failed: failed compiling template: Bad Regexp: it is too large";
+    let wanted = "raft apply failed: failed compiling template: Bad Regexp: the pattern is too large";
     assert!(status == 500 && why.starts_with(wanted), "{why}");
 }
