@@ -1,5 +1,5 @@
-//! What is not here, and answered all the same, so that whoever looks for it goes on without: the service mesh, peers, other
-//! datacenters.
+//! Endpoints of unsupported features: the service mesh, peering and other datacenters. They respond as if the feature were
+//! disabled, so that clients carry on without it.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::key;
@@ -15,14 +15,14 @@ pub fn mesh(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     Err(Refused::new(500, "Connect must be enabled in order to use this endpoint").into())
 }
 
-/// A list in which nothing will ever be: whoever waits for it is answered when that time is over.
+/// Returns an empty list. A blocking query on it waits until its timeout.
 pub fn nothing(asked: &Asked, _: &Scene<'_>, _: &State, reply: &mut Reply) -> Result<(), Stopped> {
     reply.since(asked, 1, &[])?;
     reply.body.extend_from_slice(b"[]");
     Ok(())
 }
 
-/// Instances of a service that are part of a mesh. Clients wait for them as they do for the others.
+/// Lists a service's mesh instances, of which there are none. Blocking queries follow the service's index.
 pub fn in_mesh(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let name = asked.name("Missing service name")?;
     reply.since(asked, state.service_changed(name), &[Notice::Service(&key(&[name]))])?;
@@ -30,7 +30,7 @@ pub fn in_mesh(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -
     Ok(())
 }
 
-/// Kinds of configuration entries, which all configure the mesh.
+/// The kinds of configuration entries. All of them configure the mesh.
 const KINDS: &[&str] = &[
     "service-defaults",
     "proxy-defaults",

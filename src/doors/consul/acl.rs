@@ -29,7 +29,7 @@ fn word(kind: Kind) -> &'static str {
     ["policy", "role", "token"][kind as usize]
 }
 
-/// One of them as clients get it. `names`: of its policies and roles, see `Found::Grant`.
+/// Writes a policy, role or token as JSON. `names` holds the names of its policies and roles: see `Found::Grant`.
 pub fn put(out: &mut Vec<u8>, kind: Kind, id: &Id, grant: &Grant<'_>, names: &[u8], shows_secret: bool) {
     let mut object = Object::begin(out);
     let secret = if shows_secret { grant.name } else { HIDDEN };
@@ -63,7 +63,7 @@ fn since(asked: &Asked, state: &State, reply: &mut Reply) -> Result<(), Stopped>
     reply.since(asked, state.changed(Topic::Grants), &[Notice::Topic(Topic::Grants as u8)])
 }
 
-/// All that are linked to what a parameter names, where it is given.
+/// Lists the policies, roles or tokens that match the parameters `policy`, `role`, `authmethod` and `servicename`.
 fn list(
     kind: Kind,
     asked: &Asked,
@@ -94,7 +94,7 @@ fn list(
     put_list(&mut reply.body, all, |out, (id, grant)| {
         let mut body = String::new();
         if kind == Kind::Policy {
-            // Without its text.
+            // Lists omit a policy's rules.
             let mut all = fields(grant.body);
             all.remove("Rules");
             all.entry("Datacenters").or_insert(Value::Null);
@@ -118,7 +118,7 @@ pub fn roles(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply)
     list(Kind::Role, asked, scene, state, reply)
 }
 
-/// What the path names: by its id, or behind `name/`.
+/// Returns the policy, role or token that the path selects, by id or by `name/NAME`.
 fn show(
     kind: Kind,
     asked: &Asked,
@@ -144,7 +144,7 @@ fn show(
     Ok(())
 }
 
-/// The fields that follow where everything is asked for that a token has.
+/// Appends the extra fields of a token that `?expanded` requests.
 fn put_expanded(out: &mut Vec<u8>, scene: &Scene<'_>, state: &State, token: &Grant<'_>) {
     let roles: Vec<_> =
         token.all_roles().filter_map(|id| Some((*id, state.grant(Kind::Role, id)?))).collect();
@@ -181,7 +181,7 @@ pub fn role(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
     show(Kind::Role, asked, scene, state, reply)
 }
 
-/// Whoever has a token may read it.
+/// Returns the caller's own token. This needs no permission.
 pub fn myself(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     since(asked, state, reply)?;
     let id = state.grant_named(Kind::Token, &asked.token);
@@ -191,7 +191,7 @@ pub fn myself(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) ->
     Ok(())
 }
 
-/// A record's body, with a hash of all that it says.
+/// Builds a record's body and appends a `Hash` field that covers the body and `more`.
 pub fn hashed(shape: &'static [Field], object: &Value, more: &[&[u8]]) -> Result<String, String> {
     let mut body = shapes::body(shape, object.as_object().unwrap_or(&Map::new()))?;
     let mut hash = Context::new(&SHA256);
@@ -205,7 +205,7 @@ pub fn bad(why: impl Into<String>) -> Refused {
     Refused::new(500, why.into())
 }
 
-/// The ids of what is linked, by ids or by names.
+/// Resolves the links in the field `name`, given by id or by name, to their concatenated ids.
 pub fn links(state: &State, kind: Kind, object: &Value, name: &str) -> Result<Vec<u8>, Refused> {
     let mut ids: Vec<Id> = Vec::new();
     let nothing = Map::new();
@@ -229,7 +229,7 @@ pub fn links(state: &State, kind: Kind, object: &Value, name: &str) -> Result<Ve
     Ok(ids.concat())
 }
 
-/// The object of a body, and what the path and it call the thing. No id: a new one is wanted.
+/// Parses the JSON body and the id in the path. A request without an id creates a new record.
 pub fn asked_for(asked: &Asked, kind: Kind) -> Result<(Value, Option<Id>), Refused> {
     let titled = ["Policy", "Role", "Token"][kind as usize];
     let object = match serde_json::from_slice(&asked.body) {
@@ -258,7 +258,7 @@ pub fn asked_for(asked: &Asked, kind: Kind) -> Result<(Value, Option<Id>), Refus
     Ok((object, Some(id)))
 }
 
-/// What has been made or changed.
+/// Responds with the created or updated record.
 pub fn shown(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
     written.check("")?;
     match Found::take(&mut Fields(written.body)) {
@@ -283,7 +283,7 @@ fn check_name(kind: Kind, name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// A policy or a role, which have names.
+/// Creates or updates a policy or a role.
 fn put_named(kind: Kind, asked: &Asked, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     let (object, id) = asked_for(asked, kind)?;
     let fields = object.as_object().expect("it is one");
@@ -313,7 +313,7 @@ fn put_named(kind: Kind, asked: &Asked, state: &State, ops: &mut Ops) -> Result<
     let mut rules = rules.map_err(bad)?;
     let places = shapes::texts(fields, "Datacenters").map_err(bad)?.unwrap_or_default();
     if !places.is_empty() && !places.contains(&super::DATACENTER) {
-        rules.clear(); // It holds elsewhere.
+        rules.clear(); // The policy applies only to other datacenters.
     }
     if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
         return Err(bad(format!("Changing the Rules for the builtin {name} policy is not permitted")).into());

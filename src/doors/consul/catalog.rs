@@ -1,4 +1,4 @@
-//! `/v1/catalog/`: nodes and services, as they are and as they are registered by whoever knows of them.
+//! `/v1/catalog/`: lists, registers and deregisters nodes and services.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::ops::{Op, Verb};
@@ -22,7 +22,7 @@ pub fn datacenters(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), St
     Ok(())
 }
 
-/// `node-meta=NAME:VALUE`, all of them.
+/// Whether the node matches every `node-meta=NAME:VALUE` parameter.
 pub fn has_meta(asked: &Asked, node: &Node<'_>) -> bool {
     if !asked.has("node-meta") {
         return true;
@@ -38,7 +38,7 @@ fn tags(service: &Service<'_>) -> Vec<String> {
     serde_json::from_str(service.tags).unwrap_or_default()
 }
 
-/// `tag=NAME`, all of them.
+/// Whether the service matches every `tag=NAME` parameter.
 pub fn has_tags(asked: &Asked, service: &Service<'_>) -> bool {
     if !asked.has("tag") {
         return true;
@@ -74,7 +74,7 @@ pub fn services(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Rep
         if let Some((_, service)) = instance.filter(|(_, service)| scene.sees(On::Service, service.name)) {
             rows.tags.entry(service.name.into()).or_default().extend(tags(&service));
         }
-        // The last of its name writes what all of them have.
+        // At the last instance of a service, write one row with the tags of all its instances.
         let name = &place[..place.iter().position(|byte| *byte == 0).map_or(0, |at| at + 1)];
         let next = state.table(Place::Instances).first_from(&[place, &[0]].concat());
         if next.is_none_or(|(next, _)| !next.starts_with(name)) {
@@ -101,7 +101,7 @@ pub fn service(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
     })
 }
 
-/// A node by its name, or by its id.
+/// Looks up a node by name or id. Returns `None` if it does not exist or the caller may not read it.
 fn found<'a>(
     asked: &Asked,
     scene: &Scene<'_>,
@@ -152,7 +152,7 @@ pub fn node_services(
     })
 }
 
-/// The one object of a body.
+/// Parses a request body that holds one JSON object.
 pub fn decode(body: &[u8]) -> Result<Map<String, Value>, Refused> {
     let bad = |why: String| Refused::new(400, format!("Request decode failed: {why}"));
     if body.trim_ascii().is_empty() {
@@ -170,7 +170,7 @@ fn unfit(why: String) -> Refused {
     Refused::new(400, format!("Request decode failed: {why}"))
 }
 
-/// What a record of a service is made of.
+/// The parsed fields that a service record borrows from.
 pub struct ServiceParts<'a> {
     pub id: &'a str,
     pub name: &'a str,
@@ -179,7 +179,7 @@ pub struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceParts<'a> {
-    /// `name`: of the field that has it.
+    /// `name` is the JSON field that holds the service's name.
     pub fn read(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, Refused> {
         let name = shapes::text(object, name).map_err(unfit)?;
         let id = shapes::text(object, "ID").map_err(unfit)?;
@@ -200,7 +200,7 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, ops: &mut Ops) -> Result<Finis
     Ok(say_true)
 }
 
-/// A node, with what there is on it. `is_here`: its checks come from this server's own host.
+/// Appends the operations that register a node, its service and its checks. `is_here` is true for clients on this server's host.
 pub fn put_registration(mut object: Map<String, Value>, is_here: bool, ops: &mut Ops) -> Result<(), Refused> {
     object.entry("Datacenter").or_insert(DATACENTER.into());
     let name = shapes::text(&object, "Node").map_err(unfit)?.to_owned();
@@ -241,14 +241,14 @@ pub fn put_registration(mut object: Map<String, Value>, is_here: bool, ops: &mut
     Ok(())
 }
 
-/// What a record of a check is made of, besides what its object says as it stands there.
+/// The derived fields of a check record. The other fields are borrowed from the request's JSON object.
 pub struct CheckParts {
     body: String,
     definition: Definition,
 }
 
 impl CheckParts {
-    /// `is_here`: it comes from this server's own host.
+    /// `is_here` is true for clients on this server's host.
     pub fn read(object: &Map<String, Value>, is_here: bool) -> Result<CheckParts, Refused> {
         let definition = Definition::of_catalog(object).with_origin(is_here);
         let mut object = object.clone();

@@ -1,4 +1,4 @@
-//! `/v1/coordinate/`: where nodes are, as far as round trips between them tell; and `near`, which sorts by that.
+//! `/v1/coordinate/`: network coordinates, which estimate round-trip times between nodes. The `near` parameter sorts by them.
 
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::Coordinate;
@@ -16,14 +16,14 @@ use super::request::Asked;
 use super::rights::{Access, On};
 use super::{DATACENTER, Scene, shapes};
 
-/// As Consul's agents count them.
+/// The number of dimensions that Consul's agents use.
 const DIMENSIONS: usize = 8;
 
-/// Where servers are until somebody says otherwise.
+/// A server's coordinate until a client updates it.
 pub const ORIGIN: &str =
     r#""Segment":"","Coord":{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#;
 
-/// A point, and how far it is from there to the network.
+/// A Vivaldi coordinate. The height models the latency of the node's access link.
 struct Point {
     vec: Vec<f64>,
     error: f64,
@@ -45,7 +45,7 @@ impl Point {
         Point::read(found.get("Coord")?.as_object()?)
     }
 
-    /// The round trip in seconds.
+    /// The estimated round-trip time in seconds.
     fn distance(&self, other: &Point) -> f64 {
         let squares: f64 = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
         let plain = squares.sqrt() + self.height + other.height;
@@ -68,11 +68,11 @@ fn put_float(out: &mut Vec<u8>, number: f64) {
     out.extend_from_slice(if is_plain { format!("{number}") } else { format!("{number:e}") }.as_bytes());
 }
 
-/// From where distances are counted.
+/// The point from which distances are measured.
 pub struct Near(Point);
 
 impl Near {
-    /// `None`: nobody knows where that node is.
+    /// Returns `None` if the node has no coordinate.
     pub fn new(state: &State, node: &str) -> Option<Near> {
         Point::of(state, node).map(Near)
     }
@@ -82,7 +82,7 @@ impl Near {
     }
 }
 
-/// Has the list begin with what is nearest to the node that `near` names; `_agent`: the host that asks.
+/// Sorts the list by distance from the node in the `near` parameter. `_agent` means the client's host.
 pub fn sort(
     asked: &Asked,
     scene: &Scene<'_>,
@@ -109,7 +109,7 @@ fn put(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
     object.end();
 }
 
-/// `segment`: there is the one without a name.
+/// Whether the request selects the default network segment, which is the only one.
 fn is_meant(asked: &Asked) -> bool {
     asked.param("segment").is_none_or(|segment| segment.is_empty())
 }
@@ -152,7 +152,7 @@ pub fn update(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Sto
     Ok(say_nothing)
 }
 
-/// What a client says of where a node is.
+/// Appends the operation that updates a node's coordinate.
 pub fn put_coordinate(object: &Map<String, Value>, ops: &mut Ops) -> Result<(), Refused> {
     let node = shapes::text(object, "Node")
         .map_err(|why| Refused::new(400, format!("Request decode failed: {why}")))?;

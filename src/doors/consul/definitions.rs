@@ -1,16 +1,16 @@
-//! How a check comes to its status, as clients say it: its owner refreshes it, or it is probed.
+//! Parses check definitions. Either a client refreshes a check within its TTL, or a server probes it.
 
 use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
 use super::shapes::{self, nanos, shown};
 
-/// More often nobody probes.
+/// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN: u64 = 1_000_000_000;
-/// No service goes sooner, however impatient its check is.
+/// The minimum of `DeregisterCriticalServiceAfter`, in nanoseconds.
 const GRACE_MIN: u64 = 60_000_000_000;
 
-/// What makes a check one that is probed, and what it is called then.
+/// The fields that define a probed check, each with the resulting check type.
 const PROBES: &[(&str, &str)] = &[
     ("GRPC", "grpc"),
     ("HTTP", "http"),
@@ -25,13 +25,13 @@ const PROBES: &[(&str, &str)] = &[
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Definition {
-    /// As it is shown.
+    /// The check's `Type` in responses.
     pub kind: &'static str,
     pub interval: Nanos,
     pub timeout: Nanos,
     pub ttl: u64,
     pub grace: u64,
-    /// For `Check::probe`.
+    /// The value for `Check::probe`.
     pub probe: String,
 }
 
@@ -44,7 +44,7 @@ fn is_said(value: &Value) -> bool {
 }
 
 impl Definition {
-    /// `Err`: why it is none, in Consul's words where it has some.
+    /// Parses and validates a definition. Errors use Consul's wording where possible.
     pub fn read(object: &Map<String, Value>) -> Result<Definition, String> {
         let span = |name| {
             let value = shapes::get(object, name);
@@ -89,7 +89,7 @@ impl Definition {
         })
     }
 
-    /// Whoever is on a server's own host may have it look there.
+    /// Marks a check that was registered from the server's own host. Only such checks may probe the server's loopback.
     pub fn with_origin(mut self, is_here: bool) -> Definition {
         if is_here && !self.probe.is_empty() {
             self.probe.push_str(r#","Local":true"#);
@@ -97,14 +97,14 @@ impl Definition {
         self
     }
 
-    /// Of a check of the catalog, whose status comes from elsewhere if it says nothing of probes.
+    /// Parses the definition of a check registered through the catalog. Without a valid one, clients set the status themselves.
     pub fn of_catalog(check: &Map<String, Value>) -> Definition {
         let definition = shapes::get(check, "Definition").as_object();
         definition.and_then(|definition| Definition::read(definition).ok()).unwrap_or_default()
     }
 }
 
-/// In one form, whoever has said it.
+/// Normalizes the probe's settings, which the agent and catalog endpoints spell differently.
 fn probe_of(object: &Map<String, Value>, kind: &str, interval: u64) -> Result<String, String> {
     let mut object = object.clone();
     object.insert("Kind".into(), kind.into());

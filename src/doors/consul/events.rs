@@ -1,4 +1,4 @@
-//! `/v1/event/`: what somebody tells all hosts. Here it goes through the log, so that every host hears of it, in one order.
+//! `/v1/event/`: user events. They are replicated through the log, so all hosts see all events in the same order.
 
 use std::net::IpAddr;
 
@@ -15,10 +15,10 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::rights::On;
 
-/// Of a payload and the name: what gossip would carry.
+/// The maximum size of an event's name, payload and filters. This is the limit of Consul's gossip.
 const EVENT_MAX: usize = 512;
 
-/// `time`: 0 for whoever fires it, who cannot know it yet.
+/// `time` is 0 in the response to `fire`, which does not know the event's index.
 fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
     let mut object = Object::begin(out);
     object.text("ID", &event.id.try_into().map(uuid).unwrap_or_default());
@@ -32,7 +32,7 @@ fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
     object.end();
 }
 
-/// The event of a request, but for its id.
+/// Validates the request and calls `f` with the event that it describes.
 fn with_event<T>(asked: &Asked, id: &Id, f: impl FnOnce(&Event<'_>) -> T) -> Result<T, Stopped> {
     let name = asked.name("Missing name")?;
     let [node, service, tag] = ["node", "service", "tag"].map(|name| asked.param(name).unwrap_or_default());
@@ -72,7 +72,7 @@ fn fired(asked: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), 
     Ok(())
 }
 
-/// Whether an event is for this host: its patterns fit the host's node, and one of its services.
+/// Whether the event's filters match the client's node and one of that node's services.
 fn is_for(event: &Event<'_>, from: IpAddr, scene: &Scene<'_>, state: &State) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
@@ -88,7 +88,7 @@ fn is_for(event: &Event<'_>, from: IpAddr, scene: &Scene<'_>, state: &State) -> 
             || state.services_of(&host.name).any(|one| fits(event.service, one.id) && has_tag(one.tags)))
 }
 
-/// The index is made of the newest one's id: it does not grow, and whoever waits does so for another one.
+/// The index is derived from the newest event's id, so it is not monotonic. A blocking query waits for any other index.
 pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let name = asked.param("name").unwrap_or_default();
     let is_meant = |event: &Event<'_>| {

@@ -1,4 +1,4 @@
-//! `/v1/health/`: checks, and services with what is known of them.
+//! `/v1/health/`: checks, and service instances with their checks.
 
 use quorate_base::planted::{self, Bug};
 use quorate_realms::catalog::State;
@@ -14,7 +14,7 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{Scene, coordinates, rows};
 
-/// Appends a check of this node: a row of its service, or of the node if it has none.
+/// Adds a row for the check, if the caller may read its node and its service.
 fn add_check(rows: &mut Rows<'_>, scene: &Scene<'_>, state: &State, node: &str, check: &Check<'_>) {
     let service = state.service(node, check.service).unwrap_or_default();
     if scene.sees_both(node, service.name) {
@@ -92,7 +92,7 @@ pub fn service(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
     })
 }
 
-/// An instance with its node and all checks that say whether it can be used.
+/// Writes an instance with its node and all checks that determine its health.
 pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &Service<'_>) {
     let mut object = Object::begin(out);
     put_node(object.name("Node"), node);
@@ -104,7 +104,7 @@ pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &S
     object.end();
 }
 
-/// The checks that say whether an instance can be used: its node's, and its own.
+/// The checks that determine an instance's health: its node's and its own.
 pub fn of_instance<'a>(
     state: &'a State,
     node: &str,

@@ -1,5 +1,6 @@
-//! Whose agent a server is. Consul wants an agent on every host; here every server answers for the host that asks: loopback
-//! and the server's own address mean its own node, any other address the node that has it, or a new one.
+//! Maps clients to catalog nodes. Consul runs an agent on every host; here each server acts as the agent of the client's host.
+//! Loopback and the server's own address map to the server's node. Any other address maps to the node with that address, which is
+//! created on demand.
 
 use std::net::IpAddr;
 
@@ -18,22 +19,22 @@ use super::reply::Refused;
 use super::request::Asked;
 use super::{DATACENTER, Scene, VERSION};
 
-/// The node of a host.
+/// The catalog node of a client's host.
 pub struct Host {
     pub name: String,
     pub address: String,
     is_new: bool,
-    /// It is this server's own.
+    /// This server runs on the host.
     pub is_here: bool,
 }
 
-/// Where hosts are one: its name.
+/// The name of the node that all clients share with `--consul-hosts one`.
 const ALL_HOSTS: &str = "hosts";
 
 const BODY: &str = r#""Datacenter":"dc1","TaggedAddresses":null,"Meta":null"#;
 
 impl Host {
-    /// Registers a host that has no node yet. Whether it answers is seen from now on.
+    /// Registers the host if it has no node yet. From then on the servers probe whether it is reachable.
     pub fn register(&self, ops: &mut Ops) {
         if self.is_new {
             let node = Node { name: &self.name, address: &self.address, body: BODY, ..Node::default() };
@@ -44,13 +45,13 @@ impl Host {
 }
 
 impl Scene<'_> {
-    /// Whether somebody on this server's own host asks.
+    /// Whether the address belongs to this server's host.
     pub fn is_here(&self, from: IpAddr) -> bool {
         let from = from.to_canonical();
         from.is_loopback() || from.to_string() == self.own_address() || self.config.address == Some(from)
     }
 
-    /// All servers are on one host, whose loopback is theirs together.
+    /// Whether this server has a loopback address, which means that all servers share one host.
     pub fn is_on_loopback(&self) -> bool {
         self.own_address().parse::<IpAddr>().is_ok_and(|own| own.is_loopback())
     }
@@ -73,7 +74,7 @@ impl Scene<'_> {
         }
     }
 
-    /// Whose agent is asked: with `node=NAME` that node's.
+    /// The host that an agent request applies to: the one in `node=NAME`, or else the client's.
     pub fn agent(&self, asked: &Asked, state: &State) -> Result<Host, Refused> {
         let own = self.host(asked.from(), state);
         let Some(name) = asked.param("node").filter(|name| !name.eq_ignore_ascii_case(&own.name)) else {
@@ -99,33 +100,34 @@ pub fn usual_name(node: NodeId) -> String {
     format!("node-{node}")
 }
 
-/// A member's id in the catalog: the same for as long as it is that node of that cluster.
+/// A member's node id in the catalog. It depends only on the cluster's id and the member's number.
 pub fn id_of(cluster: ClusterId, node: NodeId) -> String {
     uuid(&hash128(format!("{cluster:?} {node}").as_bytes()).to_be_bytes())
 }
 
-/// A member's address, as clients wait for it to be there. One that is alone needs none, and has Consul's.
+/// A member's address in responses. A single node may have none; it reports Consul's default, because clients wait for an
+/// address.
 pub fn shown_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
-/// Host and port of a member's address. A node that is alone may have none.
+/// Splits a member's address into host and port. A single node's address may be empty.
 pub fn place(address: &str) -> (String, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']);
     (if host.is_empty() { "127.0.0.1" } else { host }.into(), port.parse().unwrap_or(0))
 }
 
-/// The check that says whether a host answers.
+/// The `serfHealth` check, which reports whether a host is reachable.
 fn alive<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
     let body = r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","ExposedPort":0,"Definition":{}"#;
     Check { id: HOST, status: "passing", output, probe, body, ..Check::default() }
 }
 
-/// In the check of a host whose server was told to leave.
+/// Marks the `serfHealth` check of a server that has left on request.
 const LEFT: &str = r#""Notes":"its server has left""#;
 
-/// This server ends because somebody wants it to.
+/// Records that this server is leaving on request, so that it is not reported as failed.
 pub fn take_leave(name: &str, ops: &mut Ops) {
     let alive = alive(ALIVE, r#""Kind":"host","Local":true"#);
     let body = alive.body.replacen(r#""Notes":"""#, LEFT, 1);
@@ -136,7 +138,7 @@ pub fn has_left(state: &State, name: &str) -> bool {
     state.check(name, HOST).is_some_and(|check| check.body.contains(LEFT))
 }
 
-/// This server in the catalog: its node, that it answers, and the service that all servers are.
+/// Registers this server in the catalog: its node, its `serfHealth` check and the `consul` service.
 pub fn register(scene: &Scene<'_>, ops: &mut Ops) {
     let Standing { cluster, me, members, .. } = scene.standing;
     let (name, id) = (scene.own_name(), id_of(*cluster, *me));

@@ -1,4 +1,4 @@
-//! Rules that follow from what somebody is: a service, a node, or what else there is a template for.
+//! ACL rules derived from service identities, node identities and templated policies.
 
 use quorate_base::sum::hash128;
 use serde_json::{Map, Value, json};
@@ -13,7 +13,7 @@ use super::{DATACENTER, Scene, shapes};
 struct Template {
     name: &'static str,
     about: &'static str,
-    /// `{{.Name}}` stands for the name that it is used with, if it needs one.
+    /// The rules. `{{.Name}}` is replaced by the template's name variable.
     text: &'static str,
 }
 
@@ -68,7 +68,7 @@ service "{{.Name}}" { policy = "write" }"#,
     },
 ];
 
-/// What a name has to be, where a template needs one.
+/// The JSON schema of the variables, for templates that take a name.
 const SCHEMA: &str =
     r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
@@ -82,7 +82,7 @@ impl Template {
         self.text.contains("{{.Name}}")
     }
 
-    /// Its text for this name, which cannot end a quotation.
+    /// Renders the template. The name is validated so that it cannot break out of its quotes.
     fn filled(&self, name: &str) -> Result<String, String> {
         if self.needs_name() && !is_identity(name) {
             return Err(format!(
@@ -99,7 +99,7 @@ impl Template {
     }
 }
 
-/// Of the services and nodes that tokens and roles can be.
+/// Whether `name` is valid in a service or node identity.
 fn is_identity(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let ends = [name.bytes().next(), name.bytes().last()];
@@ -108,7 +108,7 @@ fn is_identity(name: &str) -> bool {
         && ends.into_iter().flatten().all(is_plain)
 }
 
-/// Rules that a token or a role has because of what it says to be. `what` it is, for refusals.
+/// Compiles the rules of a token's or role's identities and templated policies. Errors call the owner `what`.
 pub fn of_identities(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>, String> {
     let nothing = Map::new();
     let all = |name| {
@@ -170,7 +170,7 @@ pub fn read(asked: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopp
     Ok(())
 }
 
-/// The policy that a template stands for.
+/// Returns the policy that a template renders to.
 pub fn preview(asked: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
     let (template, said) = (named(asked)?, serde_json::from_slice::<Value>(&asked.body).unwrap_or_default());
     let nothing = Map::new();

@@ -1,4 +1,4 @@
-//! JSON as Go writes it.
+//! Writes JSON in the same format as Go's `encoding/json`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +21,7 @@ impl<'a> Object<'a> {
         self.out.push(b'}');
     }
 
-    /// A field whose value the caller appends.
+    /// Starts a field. The caller appends the value.
     pub fn name(&mut self, name: &str) -> &mut Vec<u8> {
         if !std::mem::replace(&mut self.is_first, false) {
             self.out.push(b',');
@@ -43,12 +43,12 @@ impl<'a> Object<'a> {
         self.name(name).extend_from_slice(if yes { b"true" } else { b"false" });
     }
 
-    /// A value that is JSON already.
+    /// Adds a field whose value is already encoded.
     pub fn raw(&mut self, name: &str, json: &str) {
         self.name(name).extend_from_slice(json.as_bytes());
     }
 
-    /// Whole fields, with commas between them.
+    /// Adds encoded, comma-separated fields.
     pub fn fields(&mut self, fields: &str) {
         if fields.is_empty() {
             return;
@@ -60,7 +60,7 @@ impl<'a> Object<'a> {
     }
 }
 
-/// An array of what `each` writes.
+/// Writes an array, calling `each` to write every element.
 pub fn put_list<T>(
     out: &mut Vec<u8>,
     all: impl IntoIterator<Item = T>,
@@ -84,7 +84,7 @@ pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-/// Quoted, and safe within HTML.
+/// Writes a quoted string, with HTML characters escaped.
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     let mut rest = text;
@@ -122,13 +122,13 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// JSON with a line for each value, as `?pretty` asks for. It may come in parts.
+/// Indents JSON for `?pretty`. The input may arrive in parts.
 #[derive(Default)]
 pub struct Indent {
     depth: usize,
     in_text: bool,
     is_escaped: bool,
-    /// Nothing has followed the last bracket yet.
+    /// The previous byte was an opening bracket.
     is_open: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `/v1/kv/`: keys with their values.
+//! `/v1/kv/`: the key-value store.
 
 use quorate_base::span_or_none;
 use quorate_realms::catalog::State;
@@ -15,7 +15,7 @@ use super::request::Asked;
 use super::rights::{Access, On};
 use super::{Scene, sessions};
 
-/// Bytes of a value.
+/// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;
 
 pub fn get(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
@@ -65,11 +65,11 @@ fn missing() -> Stopped {
     Refused::new(400, "Missing key name").into()
 }
 
-/// Below a prefix the last change counts, deletions included. Returns whether there is a key to be shown.
+/// Sets the index of a prefix read: the last change under the prefix, including deletions. Returns whether any key is visible.
 fn since_below(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<bool, Stopped> {
     let prefix = asked.key();
     if asked.has("after") || asked.has("limit") {
-        // A part of a list goes by the index of all keys: to find its own would take as long as all of the list.
+        // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
         reply.since(asked, state.changed(Topic::Keys), &[Notice::Tree(prefix)])?;
         return Ok(asked.has("after") || state.entries(prefix, b"").next().is_some());
     }
@@ -80,18 +80,18 @@ fn since_below(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
         0 => state.changed(Topic::Keys),
         index => index,
     };
-    // Whoever waits for an empty folder is woken by what changes beside it. Spring Cloud relies on that: it waits for one folder
-    // after the other, for a minute each, and most of them are empty.
+    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this: it polls its folders in
+    // turn, for a minute each, and most of them are empty.
     let around = if newest == 0 { &prefix[..state.shared(prefix)] } else { prefix };
     reply.since(asked, index, &[Notice::Tree(around)])?;
     Ok(is_seen)
 }
 
-/// The keys below a prefix, or those behind `after`, as many as `limit` says.
+/// Selects the keys under the prefix, paged by `after` and `limit`.
 fn part<'a>(asked: &Asked, state: &'a State) -> Result<Source<'a>, Stopped> {
     let after = asked.param("after").filter(|after| !after.is_empty());
     let from = after.map_or(Vec::new(), |after| match asked.param("separator") {
-        // All that a folder has was behind its name.
+        // `after` names a folder, so skip all keys in it.
         Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => behind(after.as_bytes()),
         _ => [after.as_bytes(), &[0]].concat(),
     });
@@ -99,10 +99,10 @@ fn part<'a>(asked: &Asked, state: &'a State) -> Result<Source<'a>, Stopped> {
     Ok(Source::keys(state, asked.key()).part(from, limit))
 }
 
-/// `since=INDEX`: what was written and deleted below a prefix behind that index, in this order, each key with its last change.
+/// Handles `since=INDEX`: lists each key under the prefix that was written or deleted after that index, ordered by last change.
 fn changes(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     for part in ["after", "limit"] {
-        asked.conflict(&["since", part])?; // Whoever goes on behind a part might pass over what came with its last row.
+        asked.conflict(&["since", part])?; // Paging could skip changes that share the last row's index.
     }
     let (prefix, since) = (asked.key(), asked.number("since")?.unwrap_or(0));
     if since > 0 && since < state.forgotten() {
@@ -114,7 +114,7 @@ fn changes(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -
     }
     let is_meant = |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
     let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_meant(*is_tree, key));
-    // What was written with the same command was written behind it, or it would not be there.
+    // At equal indexes deletions sort first: a key that still exists was written after the deletion.
     reply.sort_also(deletions.map(|(index, is_tree, key)| {
         let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
         ((0.0, index << 1), key, record)
@@ -126,7 +126,7 @@ fn changes(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -
     })?;
     let newest = reply.last_rank().map_or(since, |(_, rank)| rank >> 1);
     reply.since(asked, newest, &[Notice::Tree(prefix)])?;
-    // So its client's next question reaches back no further than it must.
+    // Report the store's latest index, so that the client's next request covers as little history as possible.
     reply.shows(state.changed(Topic::Keys).max(1));
     reply.list(asked, &[], &source, |rows, key, record| {
         if !sees(scene, key) {
@@ -147,7 +147,7 @@ fn changes(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -
     })
 }
 
-/// `keys`, perhaps only up to the first separator behind the prefix.
+/// Handles `?keys`. With `separator`, each key is cut after the first separator that follows the prefix.
 fn names(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let prefix = asked.key();
     if !since_below(asked, scene, state, reply)? && !prefix.is_empty() {
@@ -194,7 +194,7 @@ pub fn put(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stoppe
     for (name, locks) in [("acquire", Verb::Lock), ("release", Verb::Unlock)] {
         let Some(session) = asked.param(name) else { continue };
         verb = locks;
-        // What is no id is none of any session: `done` tells it as it was written.
+        // A malformed id becomes one that matches no session. `done` quotes the original in its error.
         entry.session = sessions::parse(&session).or((!session.is_empty()).then_some([0; 16]));
     }
     ops.push(&Op::Key(verb, asked.key(), entry));
@@ -222,7 +222,7 @@ pub fn delete(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Sto
     Ok(if cas.is_some() { done } else { set })
 }
 
-/// A plain write always succeeds.
+/// An unconditional write responds with `true`.
 fn set(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
     written.check("raft apply failed: ")?;
     reply.say(true);

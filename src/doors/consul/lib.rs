@@ -98,7 +98,7 @@ use request::Asked;
 pub use server::{Args, Server};
 pub use session::Session;
 
-/// The release whose behaviour this is.
+/// The Consul release that this door imitates.
 pub const VERSION: &str = "1.14.11";
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
@@ -111,48 +111,48 @@ impl Numbered for Session {
 /// There is one.
 const DATACENTER: &str = "dc1";
 
-/// Tokens of the door's own writes.
+/// Tokens that identify the outcomes of the door's own writes.
 const RENEWALS: u64 = 1;
 const REGISTRATION: u64 = 2;
 const REFRESH: u64 = 3;
 const PROBED: u64 = 4;
 const FAREWELL: u64 = 6;
-/// Of its reads: what `Keeper` asks for.
+/// The token of the `Keeper`'s reads.
 const KEEPER: u64 = 5;
 
 #[derive(Clone, Debug, Default)]
 pub struct Config {
-    /// What this node is called in the catalog. `None`: `node-` and its id.
+    /// This node's name in the catalog. The default is `node-ID`.
     pub name: Option<String>,
-    /// Sessions' ids are drawn from it: another one for each process.
+    /// Seeds the generator of ids. Each process has a different seed.
     pub seed: u64,
     pub guard: rights::Guard,
-    /// When the first token was made that may be made again; 0: none.
+    /// The reset index that permits another ACL bootstrap, or 0.
     pub reset: u64,
-    /// Where the secret is of a token that is to be there.
+    /// The file with the secret of the initial management token.
     pub management: Option<PathBuf>,
     pub secrets: secrets::Secrets,
-    /// Where it listens.
+    /// The address that the door listens on, unless it is a wildcard.
     pub address: Option<IpAddr>,
-    /// All hosts but the servers' are one node.
+    /// All hosts other than the servers share one catalog node.
     pub hosts_are_one: bool,
     /// Checks may run programs.
     pub scripts: bool,
-    /// Where checks from elsewhere may go, if not everywhere.
+    /// The networks that remotely registered checks may probe. Empty adds no restriction.
     pub nets: Arc<[Net]>,
-    /// What was found of checks.
+    /// Probe results that the `Keeper` has not processed yet.
     pub found: Arc<Inbox>,
-    /// A client has told this server to leave.
+    /// Set when a client requests that this server leave.
     pub leaves: Arc<AtomicBool>,
     pub house: Arc<House>,
-    /// Connections from one address; 0: any number.
+    /// The maximum number of connections from one address. 0 means unlimited.
     pub per_address_max: u32,
     pub addresses: Arc<Addresses>,
-    /// Of the process; tests have none.
+    /// Access to the process. Without it, no probes run and the server cannot leave.
     pub world: Option<World>,
 }
 
-/// What the door can do to its process.
+/// The functions through which the door reaches the process, since it does no I/O itself.
 #[derive(Clone, Copy, Debug)]
 pub struct World {
     pub stop: fn(),
@@ -161,7 +161,7 @@ pub struct World {
     pub read: fn(&Path) -> Result<Vec<u8>, String>,
 }
 
-/// What the house counts, once it does.
+/// The node's metrics, set once the pipeline has started.
 #[derive(Default)]
 pub struct House(OnceLock<Arc<Counted>>);
 
@@ -171,41 +171,41 @@ impl std::fmt::Debug for House {
     }
 }
 
-/// What a route may know besides the catalog.
+/// A handler's view of the node and of the caller's permissions.
 pub struct Scene<'a> {
     pub config: &'a Config,
     pub standing: &'a Standing,
-    /// Who asks.
+    /// The caller's token. `None` if ACLs are off or the node itself is acting.
     by: Option<By>,
     rights: Rights<'a>,
 }
 
-/// A command of the realm.
+/// The envelope for a catalog command of this kind.
 fn write(kind: u8) -> Write {
     Write { realm: RealmId::Catalog, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
 }
 
-/// What the Consul sessions of one edge lane share.
+/// The Consul door on one edge lane. It drives the lane's connections and their blocking queries.
 pub struct Consul {
     config: Arc<Config>,
     ids: Rng,
     waits: waits::Waits,
     renewals: renewals::Renewals,
     refreshes: refreshes::Refreshes,
-    /// The state was asked for on behalf of those who wait.
+    /// A read of the state is in flight for woken blocking queries.
     asks: bool,
-    /// It, until all of them have been told what they get of it.
+    /// The result of that read, kept until all woken groups have been evaluated.
     news: Option<Arc<State>>,
-    /// What those who wait for one thing are told of it, while it is written.
+    /// The group whose shared response is being written.
     writing: Option<(u32, Long)>,
-    /// An answer on its way to many.
+    /// A shared response that is being delivered.
     telling: Option<Telling>,
-    /// Connections with long answers, in turn.
+    /// Connections with long responses, served round-robin.
     long: VecDeque<ConnId>,
     press: Press,
-    /// Whose archives will not come to their end: the catalog is to forget what it has of them.
+    /// The ids of aborted snapshot uploads, whose staged records the catalog must discard.
     broken_off: Vec<u64>,
-    /// The first lane has one: it speaks for the node.
+    /// Only lane 0 has one, because its work is done once for the whole node.
     keeper: Option<Keeper>,
 }
 
@@ -217,13 +217,13 @@ struct Telling {
 
 enum Told {
     Response(Arc<Vec<u8>>),
-    /// It is longer than anybody should keep for many: each writes it for itself, from this state.
+    /// The response is too large to buffer. Each connection writes its own from this state.
     State(Box<Asked>, Arc<State>),
 }
 
 const CROWDED: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// The longest response that is written once for all who wait for it.
+/// The largest response that is written once and shared by a group.
 const SHARED_MAX: usize = 4 << 20;
 
 impl Consul {
@@ -252,7 +252,7 @@ impl Consul {
         id
     }
 
-    /// Whoever waits for what has changed is looked at in the state as it is now.
+    /// Requests the current state if a change has woken blocking queries.
     fn ask(&mut self, crowd: &mut impl Crowd<Session>) {
         if !self.asks && self.waits.has_woken() {
             self.asks = true;
@@ -260,7 +260,7 @@ impl Consul {
         }
     }
 
-    /// As many of those who wait as the turn has time for.
+    /// Answers as many woken blocking queries as the turn has time for.
     fn tell(&mut self, crowd: &mut impl Crowd<Session>) {
         loop {
             while let Some(Telling { group, told, mut to }) = self.telling.take() {
@@ -287,10 +287,10 @@ impl Consul {
         (self.news, self.waits.is_other) = (None, false);
     }
 
-    /// A part of the answer that a group waits for, if there is one.
+    /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
     fn write_for(&mut self, group: u32, mut long: Long, crowd: &mut impl Crowd<Session>) {
         crowd.speak(|cx| {
-            // A right that was taken away since is gone.
+            // This checks permissions again: they may have been revoked during the wait.
             let said = long.step(&self.config, cx.standing());
             match &said {
                 Err(Stopped::Waits(_)) => return,
@@ -320,7 +320,7 @@ impl Consul {
         });
     }
 
-    /// The next parts of long answers, as many as the turn has time for.
+    /// Continues as many long responses as the turn has time for.
     fn go_on(&mut self, crowd: &mut impl Crowd<Session>) {
         for _ in 0..self.long.len() {
             let Some(conn) = self.long.pop_front() else { return };

@@ -1,7 +1,7 @@
-//! Lists: rows made of the records of a table. A turn looks at some of them and goes on behind them in the next, in the same
-//! state, so that a list of any length shows one moment and holds up nobody.
+//! Builds list responses from a table's records, a bounded number in each turn. All turns read the same immutable state, so a
+//! list of any length is consistent and does not stall other clients.
 //!
-//! A route is called again, with the same reply, for as long as it says `Stopped::Again`.
+//! The session calls a handler again, with the same reply, as long as it returns `Progress::Continue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -15,26 +15,26 @@ use super::json::put_text;
 use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 
-/// Records that one turn makes rows of; a row may have to look at a few more.
+/// The number of records rendered in one turn. A row may read a few related records.
 const ROWS: usize = 250;
-/// Records that one turn looks at, and nothing else.
+/// The number of records scanned in one turn when no rows are rendered.
 const LOOKS: usize = 1_000;
-/// Bytes after which a turn begins no other row.
+/// A turn starts no further row after this many bytes.
 const BYTES: usize = 64 << 10;
 
-/// The records whose keys begin so.
+/// The records of a table whose keys have a given prefix.
 pub struct Source<'a> {
     table: &'a Table,
     start: Vec<u8>,
-    /// Which of its names in a key is the node's.
+    /// The position of the node's name among the parts of a key.
     node: usize,
-    /// Where the list begins, if not with the first of them, and how many rows it has at most.
+    /// The first key of the page. Empty starts at the beginning.
     from: Vec<u8>,
     limit: Option<u64>,
 }
 
 impl<'a> Source<'a> {
-    /// Of a table whose keys are names: those that have these.
+    /// Selects the records whose composite keys start with `names`.
     pub fn named(state: &'a State, place: Place, names: &[&str]) -> Source<'a> {
         let start = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         Source {
@@ -52,27 +52,27 @@ impl<'a> Source<'a> {
         std::str::from_utf8(name).unwrap_or_default()
     }
 
-    /// Of the KV store.
+    /// Selects the entries of the key-value store under `prefix`.
     pub fn keys(state: &'a State, prefix: &[u8]) -> Source<'a> {
         let start = prefix.to_vec();
         Source { table: state.table(Place::Keys), start, node: 0, from: Vec::new(), limit: None }
     }
 
-    /// Of them, from this key on, and so many at most.
+    /// Restricts the list to at most `limit` rows, starting at the key `from`.
     pub fn part(self, from: Vec<u8>, limit: Option<u64>) -> Source<'a> {
         Source { from, limit, ..self }
     }
 }
 
-/// How far a list has come.
+/// The position in a list that is written over several turns.
 #[derive(Debug, Default)]
 pub struct Course {
-    /// The first record that was not looked at; empty: none was.
+    /// The key of the next record to visit. Empty before the first turn.
     next: Vec<u8>,
     has_begun: bool,
     rows: u64,
     filter: Option<Filter>,
-    /// Bytes that its patterns were tried on.
+    /// The bytes matched against the filter's patterns. They count towards the turn's budget.
     tried: usize,
     /// See `Rows::tags`.
     tags: BTreeMap<String, BTreeSet<String>>,
@@ -80,7 +80,7 @@ pub struct Course {
     largest: u64,
     is_seen: bool,
     is_measured: bool,
-    /// The records in the order in which they are shown, if that is not the table's: see `Reply::sort`.
+    /// The records in output order, if that differs from the table's order. See `Reply::sort`.
     sorted: Vec<Sorted>,
     is_sorted: bool,
     shown: usize,
@@ -90,20 +90,20 @@ pub struct Course {
 struct Sorted {
     rank: Rank,
     place: Vec<u8>,
-    /// What its row is made of, if not the table's record.
+    /// The row's data, for rows that are not in the table.
     record: Option<Vec<u8>>,
 }
 
-/// What is smaller comes first: a distance, or a number where that is the same.
+/// An ascending sort key: a distance, then a number that breaks ties.
 pub type Rank = (f64, u64);
 
 impl Course {
-    /// What is written from now on goes out.
+    /// Marks the headers as final, so that the body can be sent as it is written.
     pub fn begin(&mut self) {
         self.has_begun = true;
     }
 
-    /// Has the record make its rows. Returns what is passed over then.
+    /// Renders the rows of one record. Returns the prefix to skip, if `row` set one.
     fn add(
         &mut self,
         out: &mut Vec<u8>,
@@ -118,15 +118,15 @@ impl Course {
     }
 }
 
-/// Where the rows go that a record makes: none, one or several.
+/// Collects the rows of one record. A record may produce any number of rows.
 pub struct Rows<'a> {
     out: &'a mut Vec<u8>,
     count: &'a mut u64,
     filter: Option<&'a Filter>,
     tried: &'a mut usize,
-    /// What was gathered of records whose row comes with a later one.
+    /// Tags by service name, accumulated over several records that share one row.
     pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
-    /// All records that begin so are passed over.
+    /// If set, the list skips all remaining records with this key prefix.
     pub passes_over: Option<Vec<u8>>,
 }
 
@@ -135,7 +135,7 @@ impl Rows<'_> {
         self.put(None, write);
     }
 
-    /// Of an object: the row's name, and its value.
+    /// Adds a row to a list that is a JSON object.
     pub fn add_named(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         self.put(Some(name), write);
     }
@@ -162,7 +162,7 @@ impl Rows<'_> {
     }
 }
 
-/// The first of all keys that do not begin so, if there can be one.
+/// The smallest key above all keys with the prefix `start`. Empty if there is none.
 pub fn behind(start: &[u8]) -> Vec<u8> {
     let mut end = start.to_vec();
     while end.last() == Some(&0xff) {
@@ -173,7 +173,7 @@ pub fn behind(start: &[u8]) -> Vec<u8> {
 }
 
 impl Reply {
-    /// An array with what `row` makes of each record. `fields`: what `filter` may name of a row.
+    /// Writes a JSON array, calling `row` for each record. `fields` are the fields that `?filter` may refer to.
     pub fn list(
         &mut self,
         asked: &Asked,
@@ -184,7 +184,7 @@ impl Reply {
         self.list_within(asked, fields, source, (b"[", b"]"), row)
     }
 
-    /// The same with something else in front and behind.
+    /// Like `list`, but encloses the rows in `head` and `tail`.
     pub fn list_within(
         &mut self,
         asked: &Asked,
@@ -241,7 +241,7 @@ impl Reply {
         Ok(())
     }
 
-    /// Has the list show the records that have a rank, in that order. Before it is begun.
+    /// Orders the list by `rank` and drops records without one. Call this before `list`.
     pub fn sort(&mut self, source: &Source<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Result<(), Stopped> {
         let Course { next, sorted, is_sorted, .. } = &mut self.course;
         if *is_sorted {
@@ -266,7 +266,7 @@ impl Reply {
         Ok(())
     }
 
-    /// Has rows for what is no record of the table, too: their ranks, keys, and what they are made of. Before `sort`.
+    /// Adds rows that are not in the table, each with its rank, key and data. Call this before `sort`.
     pub fn sort_also(&mut self, others: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
         let Course { next, sorted, is_sorted, .. } = &mut self.course;
         if next.is_empty() && !*is_sorted {
@@ -275,17 +275,17 @@ impl Reply {
         }
     }
 
-    /// The highest rank of a sorted list, before it is begun.
+    /// The highest rank in a sorted list.
     pub fn last_rank(&self) -> Option<Rank> {
         self.course.sorted.last().map(|last| last.rank)
     }
 
-    /// Of a sorted list.
+    /// Truncates a sorted list.
     pub fn keep_first(&mut self, most: usize) {
         self.course.sorted.truncate(most);
     }
 
-    /// The largest of the numbers that the records have, before a list is begun, and whether one of them is shown.
+    /// Scans the records and returns the largest number from `look`, and whether any record is visible. Call this before `list`.
     pub fn largest(
         &mut self,
         source: &Source<'_>,
@@ -313,7 +313,7 @@ impl Reply {
         Ok((*largest, *is_seen))
     }
 
-    /// What is written so far can go out: nothing in front of it will change.
+    /// Whether the headers are final, so that the body written so far can be sent.
     pub fn has_begun(&self) -> bool {
         self.course.has_begun
     }

@@ -1,4 +1,4 @@
-//! Answers that are more than a turn's work: written from the state at one moment, as fast as their client reads.
+//! Responses that take more than one turn. They are written from one immutable state, as fast as the client reads.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use super::routes::Action;
 use super::session::{Doing, Session};
 use super::{Config, Consul, rights};
 
-/// An old state keeps memory: a client that reads more slowly is cut off.
+/// A slow reader is disconnected after this time, because its old state pins memory.
 const LIFE: Nanos = Nanos(300_000_000_000);
 
 pub struct Long {
     pub asked: Box<Asked>,
     pub state: Arc<State>,
     pub reply: Reply,
-    /// The answer has begun to go out.
+    /// Set once the response's head has been sent.
     form: Option<Form>,
     since: Nanos,
 }
@@ -30,7 +30,7 @@ impl Long {
         Long { asked, state, reply: Reply::default(), form: None, since: now }
     }
 
-    /// The next part of the answer.
+    /// Runs the handler to produce the next part of the response.
     pub fn step(&mut self, config: &Config, standing: &Standing) -> Result<(), Stopped> {
         let Action::Read(read) = self.asked.action else { return Ok(()) };
         let scene = rights::admit(&self.asked, config, standing, &self.state)?;
@@ -41,13 +41,13 @@ impl Long {
 }
 
 impl Session {
-    /// From now on the door calls `go_on` whenever it has time.
+    /// Queues the response. The door calls `continue_long` whenever a turn has time left.
     pub(super) fn begin_long(&mut self, door: &mut Consul, cx: &Cx<'_>, long: Box<Long>) {
         self.doing = Doing::Long(long);
         door.long.push_back(cx.conn);
     }
 
-    /// Writes a part of its long answer.
+    /// Writes the next part of a long response.
     pub(super) fn go_on(&mut self, door: &mut Consul, cx: &mut Cx<'_>) {
         let mut long = match std::mem::take(&mut self.doing) {
             Doing::Long(long) => long,
@@ -76,7 +76,7 @@ impl Session {
             let (start, is_first) = (out.len(), form.is_none());
             reply.write_part(asked, at, form, is_last, &mut door.press, out);
             if is_first {
-                self.closes |= asked.is_old; // Only the end of the connection tells it where the answer ends.
+                self.closes |= asked.is_old; // HTTP/1.0 has no chunks: closing the connection ends the body.
                 self.tell_end(out, start);
             }
         }

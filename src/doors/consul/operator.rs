@@ -1,4 +1,4 @@
-//! `/v1/operator/`: the servers, as operators of Consul look at them and change them.
+//! `/v1/operator/`: the Raft configuration, autopilot and the keyring.
 
 use quorate_base::{MemberChange, NodeId, Verdict};
 use quorate_realms::Member;
@@ -34,7 +34,7 @@ fn servers<'a>(scene: &Scene<'a>, state: &State) -> Vec<Server<'a>> {
     standing.members.iter().map(server).collect()
 }
 
-/// How far each server's log reaches is not known here: it is shown as 0.
+/// `LastIndex` is always 0, because the door does not know the length of each server's log.
 pub fn configuration(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let mut all = Object::begin(&mut reply.body);
     put_list(all.name("Servers"), servers(scene, state), |out, server| {
@@ -53,7 +53,7 @@ pub fn configuration(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Re
     Ok(())
 }
 
-/// What is well, and how many more servers may fail.
+/// Returns whether the cluster is healthy, and how many more voters may fail.
 fn health(all: &[Server<'_>]) -> (bool, u64) {
     let voters = all.iter().filter(|server| server.member.votes).count();
     let answering = all.iter().filter(|server| server.member.votes && server.answers).count();
@@ -125,7 +125,7 @@ pub fn autopilot_state(
     Ok(())
 }
 
-/// It is kept and shown. Nothing here goes by it.
+/// Returns the autopilot configuration. It is stored but has no effect.
 pub fn autopilot(_: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let usual = shapes::body(shapes::AUTOPILOT, &Map::new()).unwrap_or_default();
     let found = state.setting().unwrap_or(Setting { create: 1, modify: 1, body: &usual });
@@ -163,7 +163,7 @@ pub fn keyring(_: &Asked, scene: &Scene<'_>, state: &State, _: &mut Reply) -> Re
     Err(Refused::new(500, text + "\n").into())
 }
 
-/// The member that a request names.
+/// Finds a member by id or by address.
 fn member(scene: &Scene<'_>, kind: &str, named: &str) -> Result<NodeId, Refused> {
     let standing = scene.standing;
     let is_it = |member: &&Member| match kind {
@@ -189,7 +189,7 @@ pub fn remove_peer(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange, Ref
     Ok(MemberChange::Remove { node })
 }
 
-/// To the voter of that id, or to any other.
+/// Transfers leadership to the server in `?id`, or else to any other voter.
 pub fn transfer_leader(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange, Refused> {
     let standing = scene.standing;
     let node = match asked.param("id").filter(|id| !id.is_empty()) {
@@ -203,7 +203,7 @@ pub fn transfer_leader(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange,
     Ok(MemberChange::Lead { node })
 }
 
-/// What has become of a change of the members.
+/// Turns the verdict on a membership change into a response.
 pub fn changed(asked: &Asked, verdict: Verdict, reply: &mut Reply) -> Result<(), Refused> {
     let why = match verdict {
         Verdict::Done if asked.route.method == "POST" => {

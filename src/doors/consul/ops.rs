@@ -1,4 +1,4 @@
-//! What a request does to the catalog, as it goes into the log, and what is said when it is done.
+//! Catalog writes: the operations that a request appends to the log, and their result.
 
 use quorate_realms::catalog::NO_TOKEN;
 use quorate_realms::catalog::fields::Fields;
@@ -10,22 +10,22 @@ use quorate_realms::reply::{self, Status};
 use super::reply::{Refused, Reply};
 use super::request::Asked;
 
-/// Operations: all are done, or none.
+/// A list of operations that are applied atomically.
 pub struct Ops {
     pub payload: Vec<u8>,
-    /// A name that nothing has yet.
+    /// An unused id, for a record that the request creates.
     pub fresh: Id,
 }
 
 impl Ops {
-    /// `by`: on whose behalf; `None`: the node's own.
+    /// `by` is the caller's token. With `None` the realm checks no permissions.
     pub fn new(fresh: Id, by: Option<By>) -> Ops {
         let mut payload = vec![0];
         By::write(by, &mut payload);
         Ops { payload, fresh }
     }
 
-    /// Without what stands in front of a command's operations.
+    /// A list without the command's header.
     pub fn bare() -> Ops {
         Ops { payload: Vec::new(), fresh: [0; 16] }
     }
@@ -40,20 +40,20 @@ impl Ops {
         std::iter::from_fn(move || Op::take(&mut fields))
     }
 
-    /// Conditions that do not hold are failures, and the reply tells what was found.
+    /// Selects transaction semantics: unmet conditions are errors, and the result includes the affected records.
     pub fn report(&mut self) {
         self.payload[0] |= ops::REPORTS;
     }
 }
 
-/// Makes the answer of what has become of the operations.
+/// Builds the response once the operations have been applied.
 pub type Finish = fn(&Asked, &Written<'_>, &mut Reply) -> Result<(), Refused>;
 
-/// What has become of them.
+/// The result of applying the operations.
 pub struct Written<'a> {
     /// All conditions held.
     pub done: bool,
-    /// What was found, or, where they were refused, why: each operation's number, and a text.
+    /// The resulting records. If `refused` is set, the number and error text of each failed operation instead.
     pub body: &'a [u8],
     pub refused: bool,
 }
@@ -76,7 +76,7 @@ impl<'a> Written<'a> {
         std::iter::from_fn(move || Some((u32::from_le_bytes(fields.array()?), fields.text()?)))
     }
 
-    /// Why the first operation failed that did, behind what Consul says in front of it.
+    /// Fails with the first failed operation's error. `before` is the prefix that Consul gives the message.
     pub fn check(&self, before: &str) -> Result<(), Refused> {
         match self.failures().next() {
             Some((_, why)) if why.starts_with("Permission denied") => Err(Refused::new(403, why.to_owned())),
@@ -86,7 +86,7 @@ impl<'a> Written<'a> {
     }
 }
 
-/// `true`, whatever the conditions were.
+/// Responds with `true`, whether or not the conditions held.
 pub fn say_true(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
     written.check("")?;
     reply.say(true);

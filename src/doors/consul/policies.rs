@@ -1,4 +1,4 @@
-//! What the texts of policies say, as rules; and the policies that every cluster has.
+//! Compiles policy texts into rules, and defines the built-in policies.
 
 use quorate_realms::catalog::grants::Kind;
 use quorate_realms::catalog::ops::{Op, Verb};
@@ -12,11 +12,11 @@ use super::acl::hashed;
 use super::ops::Ops;
 use super::shapes;
 
-/// Allows everything.
+/// The id of `global-management`, the policy that allows everything.
 pub const MANAGEMENT: Id = reserved(1);
 const READ_ONLY: Id = reserved(2);
 
-/// Rules of a policy's text, which is HCL or JSON. What no release of ours knows of is passed over, as Consul does it.
+/// Compiles a policy written in HCL or JSON. Unknown resource types are ignored, as in Consul.
 pub fn compile(text: &str) -> Result<Vec<u8>, String> {
     let all = hcl::parse(text).map_err(|why| format!("Failed to parse ACL rules: {why}"))?;
     let mut rules = Vec::new();
@@ -43,7 +43,7 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
     Ok(rules)
 }
 
-/// Blocks with their labels, whether they stand in one object or in several.
+/// Collects labeled blocks from an object or an array of objects.
 fn blocks(value: &Value) -> Vec<(&String, &Value)> {
     match value {
         Value::Object(all) => all.iter().collect(),
@@ -59,7 +59,7 @@ fn word(on: On, value: &Value) -> Result<Word, String> {
         .ok_or_else(|| format!("Invalid {} policy: {value}", on.word()))
 }
 
-/// What a cluster with access control has from the start on.
+/// Creates the built-in policies and the anonymous token.
 pub fn register(ops: &mut Ops) {
     for (id, name, word, about) in [
         (MANAGEMENT, "global-management", "write", "read and write access"),
@@ -78,7 +78,7 @@ pub fn register(ops: &mut Ops) {
     ops.push(&Op::Grant(Verb::Cas, Kind::Token, ANONYMOUS, token));
 }
 
-/// Rules that say this word of everything there is.
+/// The text of a policy that grants the access level `word` on every resource.
 fn everything(word: &str) -> String {
     let named = |on: &str| format!("{on}_prefix \"\" {{\n\tpolicy = \"{word}\"\n}}\n");
     let single = |on: &str| format!("{on} = \"{word}\"\n");

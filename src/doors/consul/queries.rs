@@ -1,4 +1,4 @@
-//! `/v1/query`: prepared queries. What one answers is `Prepared`, which whoever asks by DNS uses, too.
+//! `/v1/query`: prepared queries. The DNS door also executes them, through `Prepared`.
 
 use quorate_base::span_or_none;
 use quorate_base::sum::hash64;
@@ -22,10 +22,10 @@ use super::reply::{Refused, Reply, Stopped};
 use super::request::Asked;
 use super::{DATACENTER, Scene, query_rights, sessions, shapes};
 
-/// Fields of an answer behind its data.
+/// The metadata fields at the end of a response.
 const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;
 
-/// A query as a name has called it up, with its template filled in.
+/// A prepared query that has been resolved, with its template rendered.
 pub struct Prepared<'a> {
     id: Id,
     record: Query<'a>,
@@ -34,7 +34,7 @@ pub struct Prepared<'a> {
 }
 
 impl<'a> Prepared<'a> {
-    /// `None`: nobody has prepared one for that name, or id.
+    /// Resolves a query by name or id. Returns `None` if no query matches.
     pub fn find(state: &'a State, name: &str) -> Result<Option<Prepared<'a>>, String> {
         let by_id = sessions::parse(name).and_then(|id| Some((id, state.query(&id)?)));
         if by_id.is_some_and(|(_, record)| record.is_template == 1) {
@@ -60,17 +60,17 @@ impl<'a> Prepared<'a> {
         self.text("Service")
     }
 
-    /// The node to which the nearest come first; empty: none.
+    /// The node from which results are sorted by distance. Empty if unset.
     pub fn near(&self) -> &str {
         self.text("Near")
     }
 
-    /// For how long a resolver may keep the answer, if the query says so.
+    /// The DNS TTL. Empty if unset.
     pub fn ttl(&self) -> &str {
         self.body["DNS"]["TTL"].as_str().unwrap_or_default()
     }
 
-    /// Whether an instance of its service belongs to the answer.
+    /// Whether an instance of the service belongs in the result.
     pub fn fits(&self, state: &State, node: &Node<'_>, service: &Service<'_>) -> bool {
         let asks = &self.body["Service"];
         let only_passing = asks["OnlyPassing"] == true;
@@ -83,7 +83,7 @@ impl<'a> Prepared<'a> {
         let tags: Vec<String> = serde_json::from_str(service.tags).unwrap_or_default();
         let is_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
         let is_meant = |tag: &str| tag.strip_prefix('!').map_or_else(|| is_tag(tag), |not| !is_tag(not));
-        // Nothing here is part of a mesh.
+        // There is no service mesh, so a `Connect` query matches nothing.
         asks["Connect"] != true
             && checks
                 .all(|check| works(check.status) || self.texts("IgnoreCheckIDs").any(|id| id == check.id))
@@ -116,7 +116,7 @@ fn fill(body: &mut Map<String, Value>, prefix: &str, name: &str) -> Result<(), S
     Ok(())
 }
 
-/// `body` writes an object whose fields are the query's.
+/// Writes a query as JSON. `body` writes an object with the fields of its definition.
 fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnce(&mut Vec<u8>)) {
     let mut object = Object::begin(out);
     object.text("ID", &uuid(id));
@@ -149,7 +149,7 @@ pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
 
 const NOT_FOUND: &str = "Query not found";
 
-/// The query of that id; or, with `/execute` or `/explain` behind a name, what that comes to.
+/// Handles `/v1/query/ID`, `/v1/query/NAME/execute` and `/v1/query/NAME/explain`.
 pub fn get(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let name = asked.name("Missing query")?;
     if let Some(name) = name.strip_suffix("/execute") {
@@ -181,7 +181,7 @@ fn prepared<'a>(state: &'a State, name: &str) -> Result<Prepared<'a>, Stopped> {
     Ok(found.ok_or_else(|| Refused::new(404, NOT_FOUND))?)
 }
 
-/// In an order that chance gives, or the distance from a node. There is no other datacenter to fail over to.
+/// Lists the matching instances, shuffled or sorted by distance. There is no other datacenter to fail over to.
 fn execute(
     asked: &Asked,
     scene: &Scene<'_>,
@@ -236,7 +236,7 @@ fn id(text: &str, before: &str) -> Result<Id, Refused> {
     sessions::parse(text).ok_or_else(|| Refused::new(500, bad()))
 }
 
-/// The id of a query that is there and that the caller may change.
+/// Returns the id in the path, if that query exists and the caller may change it.
 fn known(asked: &Asked, scene: &Scene<'_>, state: &State) -> Result<Id, Stopped> {
     let text = asked.name("Missing query")?;
     let id = id(text, "Prepared Query lookup failed: ")?;
@@ -285,7 +285,7 @@ fn put(
     Ok(put_definition(object, verb, id, ops)?)
 }
 
-/// A query as it was defined, if it makes sense.
+/// Validates a query's definition and appends the operation that stores it.
 pub fn put_definition(
     object: &Map<String, Value>,
     verb: Verb,

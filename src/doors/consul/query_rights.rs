@@ -1,5 +1,5 @@
-//! Who may see and change prepared queries, by Consul's rules: rights on a query are rights on its name. A query without a name
-//! is left out of lists and can be read by its id. Its token is shown only to callers who may write ACLs.
+//! Permissions on prepared queries. As in Consul, rules apply to a query's name. An unnamed query is omitted from lists but can
+//! be read by id. A query's token is shown only to callers who may write ACLs.
 
 use quorate_realms::catalog::records::{Id, Query};
 use serde_json::{Map, Value};
@@ -12,12 +12,12 @@ use super::reply::Refused;
 use super::rights::{Access, On};
 use super::shapes;
 
-/// The name that rights are asked for. A template may have an empty one: it answers for all names.
+/// The name that ACL rules apply to. A template may have an empty name, which matches all names.
 fn named<'a>(query: &Query<'a>) -> Option<&'a str> {
     (!query.name.is_empty() || query.is_template == 1).then_some(query.name)
 }
 
-/// Whether lists show it.
+/// Whether the caller sees the query in lists.
 pub fn is_listed(scene: &Scene<'_>, query: &Query<'_>) -> bool {
     scene.sees_secrets() || named(query).is_some_and(|name| scene.sees(On::Query, name))
 }
@@ -32,13 +32,13 @@ pub fn check_read(scene: &Scene<'_>, query: &Query<'_>, by_id: bool) -> Result<(
     }
 }
 
-/// The realm judges changes again, in the order of the log. Here they are judged before any work is done for them, and so are
-/// templates with an empty name, which the realm lets pass.
+/// Rejects a change before any work is done for it. The realm checks again in log order, except for templates with an empty name,
+/// which are checked only here.
 pub fn check_write(scene: &Scene<'_>, query: &Query<'_>) -> Result<(), Refused> {
     named(query).map_or(Ok(()), |name| scene.needs(On::Query, Access::ToWrite, name))
 }
 
-/// Hides the token among a query's fields from callers without the right to see it. True: there was one.
+/// Redacts the query's token unless the caller may see it. Returns whether it was redacted.
 pub fn hide_token(scene: &Scene<'_>, fields: &mut Map<String, Value>) -> bool {
     match fields.get_mut("Token") {
         Some(Value::String(token)) if !token.is_empty() && !scene.sees_secrets() => {
@@ -49,7 +49,7 @@ pub fn hide_token(scene: &Scene<'_>, fields: &mut Map<String, Value>) -> bool {
     }
 }
 
-/// A query as the caller may see it.
+/// Writes a query as JSON, with its token redacted if necessary.
 pub fn put(out: &mut Vec<u8>, scene: &Scene<'_>, id: &Id, query: &Query<'_>) {
     let mut fields = fields(query.body);
     if !hide_token(scene, &mut fields) {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// What a name fills in.
 pub struct Scope<'a> {
-    /// Of the template, with which all names begin that it answers for.
+    /// The template's own name. It matches all names with this prefix.
     prefix: &'a str,
     name: &'a str,
     matches: Vec<&'a str>,
@@ -27,7 +27,7 @@ impl<'a> Scope<'a> {
         Some(match expression {
             "name.full" => self.name,
             "name.prefix" => self.prefix,
-            // Names match whatever their case is.
+            // Cut by length, because the prefix may differ in case.
             "name.suffix" => self.name.get(self.prefix.len()..).unwrap_or_default(),
             "agent.segment" => "",
             _ => {
@@ -42,7 +42,7 @@ impl<'a> Scope<'a> {
         while let Some((before, behind)) = rest.split_once("${") {
             if let Some(before) = before.strip_suffix('$') {
                 out.push_str(before);
-                out.push_str("${"); // It was written `$${`.
+                out.push_str("${"); // `$${` is the escape for `${`.
                 rest = behind;
                 continue;
             }
@@ -56,7 +56,7 @@ impl<'a> Scope<'a> {
         Ok(out + rest)
     }
 
-    /// All texts in it, but for the names of fields.
+    /// Renders every string in `value`. Field names are left unchanged.
     pub fn fill_all(&self, value: &mut Value) -> Result<(), String> {
         match value {
             Value::String(text) if text.contains("${") => *text = self.fill(text)?,

@@ -1,4 +1,4 @@
-//! The catalog's records as the objects that clients get.
+//! Writes the catalog's records as the JSON objects of Consul's API.
 
 use quorate_realms::catalog::records::{Check, Entry, Node, Service, Session};
 use quorate_realms::catalog::uuid;
@@ -13,7 +13,7 @@ fn put_indexes(mut object: Object<'_>, create: u64, modify: u64) {
 }
 
 pub fn put_entry(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
-    // The one object that is asked for hundreds of thousands of times a second.
+    // This is the hot path of key reads, so it bypasses `Object`.
     out.extend_from_slice(b"{\"LockIndex\":");
     put_number(out, entry.lock);
     out.extend_from_slice(b",\"Key\":");
@@ -54,7 +54,7 @@ pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
     put_indexes(object, service.create, service.modify);
 }
 
-/// `service`: the one that it belongs to, or none's.
+/// `service` is the check's service, or the default value for a node check.
 pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Service<'_>) {
     let mut object = Object::begin(out);
     object.text("Node", node);
@@ -76,12 +76,12 @@ pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
     put_indexes(object, session.create, session.modify);
 }
 
-/// The fields of a record's body.
+/// Parses the fields of a record's body.
 pub fn fields(body: &str) -> Map<String, Value> {
     serde_json::from_str(&format!("{{{body}}}")).unwrap_or_default()
 }
 
-/// A node and one of its services in one object, as `catalog/service` has them.
+/// Writes a node and one of its services as one flat object, for `/v1/catalog/service/`.
 pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     let mut object = Object::begin(out);
     object.text("ID", node.id);
@@ -94,7 +94,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", service.tags);
     let mut of_service = fields(service.body);
-    // Here these are always there, and no metadata is an empty object.
+    // This endpoint always includes these fields, and shows missing metadata as an empty object.
     for (name, usual) in [
         ("Kind", Value::from("")),
         ("Port", 0.into()),

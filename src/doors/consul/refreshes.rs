@@ -1,24 +1,25 @@
-//! Checks whose owners say that nothing has changed: the leader's timer hears of it, the log does not (see `catalog::beats`).
-//! One that comes just when its time is over is too late for that, and becomes a write after all. Each needs a quorum's word
-//! that the leader still is one, so those that come within a moment go together; whoever asks alone waits for nobody.
+//! Batches TTL check updates that change nothing. Such an update resets the leader's timer and bypasses the log (see
+//! `catalog::beats`). If the timer has just expired, the update becomes a write after all.
+//!
+//! Each update needs a quorum to confirm the leader, so concurrent updates share a round. A single client is not delayed.
 
 use std::collections::VecDeque;
 
 use quorate_base::{ConnId, Nanos};
 
-/// Later nobody says that one was too late.
+/// How long an update is kept in case the leader reports that its timer had expired.
 const MEMORY: Nanos = Nanos(1_000_000_000);
 const MOST: usize = 4096;
-/// Between two rounds at the least.
+/// The minimum interval between rounds.
 const PAUSE: Nanos = Nanos(10_000_000);
 
 #[derive(Default)]
 pub struct Refreshes {
-    /// When, for which timer, and the write that would say the same.
+    /// Recent updates: arrival time, timer, and the payload of the equivalent write.
     recent: VecDeque<(Nanos, u64, Vec<u8>)>,
-    /// For the next round: who asks, and for which timer.
+    /// The connections and timers for the next round.
     next: Vec<(ConnId, u64)>,
-    /// Whose the last round was, if it was one's alone.
+    /// The connection of the last round, if that round had only one update.
     last: Option<ConnId>,
     rest: Nanos,
 }
@@ -47,7 +48,7 @@ impl Refreshes {
         all
     }
 
-    /// This one was too late.
+    /// Returns the write for the latest update of a timer that had already expired.
     pub fn take(&mut self, timer: u64) -> Option<Vec<u8>> {
         let at = self.recent.iter().rposition(|(_, of, _)| *of == timer)?;
         self.recent.remove(at).map(|(.., payload)| payload)

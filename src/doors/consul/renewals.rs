@@ -1,4 +1,4 @@
-//! Sessions that say they live: one command holds all that have come to this lane within a moment; a lone one goes at once.
+//! Batches a lane's session renewals into one command. On an idle lane a renewal is sent at once.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use super::records::put_session;
 use super::reply::{Refused, Reply};
 use super::session::{LOST, Session};
 
-/// Between two commands at the least.
+/// The minimum interval between commands.
 const PAUSE: Nanos = Nanos(40_000_000);
 
 struct Renewal {
@@ -26,7 +26,7 @@ struct Renewal {
 #[derive(Default)]
 pub struct Renewals {
     next: Vec<Renewal>,
-    /// In commands that are under way, the oldest first.
+    /// The renewals of each command in flight, oldest first.
     asked: VecDeque<Vec<Renewal>>,
     rest: Nanos,
 }

@@ -1,4 +1,4 @@
-//! What a request is answered with: a status, headers, mostly JSON. Or why it is refused, or what it waits for.
+//! The response that a handler builds, and its encoding as HTTP.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,7 @@ use super::routes::Action;
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Headers of every response to a request that has a route.
+/// Writes the headers that all API responses carry.
 fn put_api_headers(guard: Guard, out: &mut Vec<u8>) {
     let headers: &[u8] = match guard {
         Guard::Deny => b"Vary: Accept-Encoding\r\nX-Consul-Default-Acl-Policy: deny\r\n",
@@ -32,16 +32,16 @@ fn put_api_headers(guard: Guard, out: &mut Vec<u8>) {
 
 const HIDDEN: &str = "X-Consul-Results-Filtered-By-Acls";
 
-/// Shorter bodies go out as they are.
+/// Shorter bodies are not compressed.
 const PACKED_MIN: usize = 1400;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     pub status: u16,
     pub text: Cow<'static, str>,
-    /// Of one more header, by its name.
+    /// An extra header: name and value.
     header: Option<(&'static str, String)>,
-    /// Nobody has looked at the request's route yet: the response has no header of the API.
+    /// The request was rejected before routing, so the response omits the API headers.
     is_early: bool,
 }
 
@@ -70,12 +70,12 @@ impl Refused {
         Refused { status, text: text.into(), header: None, is_early: false }
     }
 
-    /// Of what is no request of the API.
+    /// Rejects a request that has not reached a route.
     pub fn early(status: u16, text: &'static str) -> Refused {
         Refused { is_early: true, ..Refused::new(status, text) }
     }
 
-    /// Of what turns out to be wrong only when the catalog was asked.
+    /// A 400 that Consul detects only after reading the catalog, and that therefore has a consistency header.
     pub fn looked(text: &'static str) -> Refused {
         let header = Some(("X-Consul-Effective-Consistency", "leader".into()));
         Refused { header, ..Refused::new(400, text) }
@@ -90,7 +90,7 @@ impl Refused {
         Refused { header: Some(("Allow", allowed)), ..Refused::new(405, text) }
     }
 
-    /// The same under a cleaner path.
+    /// Points the client to the canonical form of its path.
     pub fn elsewhere(path: &[u8], query: &str) -> Refused {
         let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
         let mut to: String = path
@@ -119,25 +119,25 @@ impl Stopped {
     }
 }
 
-/// An answer under way.
+/// A response under construction.
 #[derive(Debug, Default)]
 pub struct Reply {
-    /// 0: 200.
+    /// The HTTP status. 0 means 200.
     pub status: u16,
-    /// Empty: JSON, if there is a body.
+    /// The content type. Empty means JSON, if there is a body.
     pub kind: &'static str,
     pub body: Vec<u8>,
-    /// Of the data that it shows. Only reads have one.
+    /// The value of `X-Consul-Index`. Only reads have one.
     index: Option<u64>,
     is_unordered: bool,
-    /// The one thing that was asked for is not there.
+    /// The requested record does not exist.
     pub is_missing: bool,
     headers: Vec<(&'static str, Cow<'static, str>)>,
     pub(super) course: Course,
     saving: Option<Box<Saving>>,
 }
 
-/// What a body goes through on its way out.
+/// The transformations applied to a body: indentation and compression.
 #[derive(Default)]
 pub struct Form {
     indent: Option<Indent>,
@@ -171,7 +171,7 @@ impl Form {
     }
 }
 
-/// Who answers, and when.
+/// The node's state that goes into response headers.
 #[derive(Clone, Copy)]
 pub struct Moment<'a> {
     pub standing: &'a Standing,
@@ -180,9 +180,9 @@ pub struct Moment<'a> {
 }
 
 impl Reply {
-    /// What is shown was last changed at this index. If its client knows that, it waits for these.
+    /// Sets the index of the data's last change. If a blocking query has already seen it, waits for one of `notices`.
     pub fn since(&mut self, asked: &Asked, index: u64, news: &[Notice<'_>]) -> Result<(), Stopped> {
-        let index = index.max(1); // Clients that hear 0 would never wait.
+        let index = index.max(1); // A client that received 0 would never block.
         self.index = Some(index);
         if asked.index == 0 || asked.is_due || index > asked.index {
             return Ok(());
@@ -192,14 +192,14 @@ impl Reply {
         Err(Stopped::Waits(waits))
     }
 
-    /// The same where indexes are not in order: any other one is news.
+    /// Like `block_on`, for indexes that are not monotonic: any different index counts as a change.
     pub fn since_other(&mut self, asked: &Asked, index: u64, news: &[Notice<'_>]) -> Result<(), Stopped> {
         self.is_unordered = true;
         let is_news = index != asked.index;
         self.since(&Asked { index: if is_news { 0 } else { asked.index }, ..asked.clone() }, index, news)
     }
 
-    /// Has a snapshot written by `step`, which says whether that was its last part.
+    /// Writes the next part of a snapshot with `step`, which returns true after the last part.
     pub fn write_archive(
         &mut self,
         mut step: impl FnMut(&mut Saving, &mut Vec<u8>) -> bool,
@@ -211,26 +211,26 @@ impl Reply {
         if is_last { Ok(()) } else { Err(Stopped::Again) }
     }
 
-    /// Of what nobody can wait for.
+    /// Sets the index without blocking.
     pub fn shows(&mut self, index: u64) {
         self.index = Some(index);
     }
 
-    /// The same for the one thing that was asked for, and is not there: whoever waits for it to come goes on.
+    /// Like `block_on`, for a record that does not exist. A query that waits for its creation keeps waiting.
     pub fn since_missing(&mut self, asked: &Asked, index: u64, news: &[Notice<'_>]) -> Result<(), Stopped> {
         self.is_missing = true;
         let index = if asked.was_missing && !asked.is_due { asked.index.min(index) } else { index };
         self.since(asked, index, news)
     }
 
-    /// The headers stay: they tell what the refusal is about.
+    /// Replaces the status and body with an error. The headers set so far are kept.
     pub fn refuse(&mut self, refused: Refused) {
         (self.status, self.kind) = (refused.status, TEXT);
         self.headers.extend(refused.header.map(|(name, value)| (name, value.into())));
         self.body = refused.text.into_owned().into_bytes();
     }
 
-    /// Those get it who wait and have seen a lower one. `None`: all who wait.
+    /// Blocking queries with a lower index receive this response. With `None`, all of them do.
     pub fn index(&self) -> Option<u64> {
         self.index.filter(|_| !self.is_unordered)
     }
@@ -239,21 +239,21 @@ impl Reply {
         self.headers.push((name, value.into()));
     }
 
-    /// To whoever has shown a token: there is more than they may see.
+    /// Adds the header that reports rows hidden by ACLs. Anonymous callers do not get it.
     pub fn tell_hidden(&mut self, asked: &Asked, scene: &Scene<'_>) {
         let is_told = self.headers.iter().any(|(name, _)| *name == HIDDEN);
-        // A transaction says it in its body.
+        // A transaction reports this in its body.
         if scene.rights.has_hidden() && !asked.token.is_empty() && !is_told && asked.route.path != "/v1/txn" {
             self.header(HIDDEN, "true");
         }
     }
 
-    /// `true` or `false`.
+    /// Appends `true` or `false` to the body.
     pub fn say(&mut self, yes: bool) {
         self.body.extend_from_slice(if yes { b"true" } else { b"false" });
     }
 
-    /// Appends the head of a response whose body comes in chunks.
+    /// Appends the head of a chunked response.
     pub fn begin_stream(&self, guard: Guard, out: &mut Vec<u8>) {
         http1::put_status(out, 200);
         put_api_headers(guard, out);
@@ -261,7 +261,7 @@ impl Reply {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Appends all of it.
+    /// Appends the complete response to `out`.
     pub fn write(&self, asked: &Asked, at: Moment<'_>, press: &mut Press, out: &mut Vec<u8>) {
         let mut form = Form::of(asked, self, true);
         let body = form.bring(press, &self.body, true);
@@ -269,7 +269,7 @@ impl Reply {
         http1::put_body(out, &body);
     }
 
-    /// Appends what there is of an answer that goes on, and forgets it. `form`: what the first part has given.
+    /// Appends the body written so far to `out` and clears it. The first call also writes the head and initializes `form`.
     pub fn write_part(
         &mut self,
         asked: &Asked,
@@ -289,7 +289,7 @@ impl Reply {
         let part = form.bring(press, &self.body, is_last);
         match asked.is_old {
             true => out.extend_from_slice(&part),
-            false if part.is_empty() => {} // It would be the last chunk.
+            false if part.is_empty() => {} // An empty chunk would end the body.
             false => put_chunk(out, &part),
         }
         if is_last && !asked.is_old {
@@ -303,7 +303,7 @@ impl Reply {
         if form.gzip.is_some() {
             out.extend_from_slice(b"Content-Encoding: gzip\r\n");
         }
-        // What somebody has put there has its kind also where it is empty.
+        // A raw value keeps its content type even if it is empty.
         if !self.body.is_empty() || !self.kind.is_empty() && self.kind != TEXT {
             let kind = if self.kind.is_empty() { JSON } else { self.kind };
             http1::put_header(out, "Content-Type", kind.as_bytes());
@@ -321,7 +321,7 @@ impl Reply {
         }
     }
 
-    /// Which data a read shows, and how old it may be.
+    /// Writes the headers that report a read's index, consistency and staleness.
     fn put_meta(
         &self,
         asked: &Asked,

@@ -1,4 +1,4 @@
-//! A request, as the routes see it: its path, its parameters, its body.
+//! A parsed request: its route, path, parameters and body.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -10,15 +10,15 @@ use quorate_wire::http1::{Headers, Request, accepts_gzip, decoded};
 use super::reply::{Refused, Stopped};
 use super::routes::{self, Action, Route};
 
-/// What `wait` may be, and what it is where nobody says it.
+/// The maximum and the default of the `wait` parameter.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const WAIT: Nanos = Nanos(300_000_000_000);
 
-/// What Consul's agents keep in their caches.
+/// The routes that support `?cached` in Consul.
 const CACHED: &[&str] =
     &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
 
-/// The address that asks. `Asked::from` gives it.
+/// The client's address. Handlers must read it through `Asked::from`.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller(IpAddr);
 
@@ -27,45 +27,45 @@ pub struct Asked {
     pub route: &'static Route,
     /// What answers it: the route's, unless that has said otherwise.
     pub action: Action,
-    /// Decoded; what a route calls its argument begins at `at`.
+    /// The percent-decoded path. The route's argument starts at `at`.
     pub(super) path: Vec<u8>,
     pub(super) at: usize,
     pub(super) query: String,
-    /// Where each parameter begins in it, where its name ends, and where its value does.
+    /// Offsets into `query` for each parameter: its start, the end of its name and the end of its value.
     pub(super) params: Vec<[u32; 3]>,
     pub body: Vec<u8>,
     pub accepts_gzip: bool,
-    /// It speaks HTTP/1.0.
+    /// The client uses HTTP/1.0.
     pub is_old: bool,
-    /// The secret of a token; empty: it shows none.
+    /// The secret of the caller's token. Empty for anonymous callers.
     pub token: String,
-    /// What no quorum has confirmed was not enough.
+    /// The local state was not sufficient, so the request is being retried with a linearizable read.
     pub is_again: bool,
     pub(super) host: Caller,
-    /// When it came.
+    /// The time of arrival.
     pub since: Nanos,
-    /// Its client has what was there at this index, and waits for news: 0 if not.
+    /// The index that a blocking query has already seen. 0 for other requests.
     pub index: u64,
-    /// What it waits for was not there when it began to wait: that it still is not is no news.
+    /// The record did not exist when the wait began, so its continued absence is not a change.
     pub was_missing: bool,
-    /// It is answered whatever there is.
+    /// The wait has ended: respond even if nothing has changed.
     pub is_due: bool,
-    /// It is answered from what this server has, however old that is.
+    /// The request is served from this server's state, however stale.
     pub is_stale: bool,
-    /// Its client would rather have text than JSON.
+    /// The client prefers plain text to JSON.
     pub accepts_text: bool,
-    /// The timer that was told of a sign of life: see `Stopped::Touches`. 0: none yet.
+    /// The timer that this request has already reset, or 0. See `Plan::Touch`.
     pub touched: u64,
 }
 
-/// Whether `cleaned` would leave it as it is.
+/// Whether `cleaned` would leave the path unchanged.
 fn is_clean(path: &[u8]) -> bool {
     let Some(rest) = path.strip_prefix(b"/") else { return false };
     let mut parts = rest.strip_suffix(b"/").unwrap_or(rest).split(|byte| *byte == b'/');
     rest.is_empty() || !parts.any(|part| matches!(part, b"" | b"." | b".."))
 }
 
-/// Without empty parts, `.` and `..`; what ends with a slash still does.
+/// Resolves empty segments, `.` and `..`. A trailing slash is kept.
 fn cleaned(path: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
@@ -96,7 +96,7 @@ fn split(query: &str) -> Vec<[u32; 3]> {
     params
 }
 
-/// What only Consul's other edition has is refused where it is asked for.
+/// Rejects namespaces and partitions, which only Consul Enterprise has.
 fn check_enterprise(route: &Route, query: &str, headers: Headers<'_, '_>) -> Result<(), Refused> {
     if ["/v1/agent/", "/v1/status/"].iter().any(|start| route.path.starts_with(start)) {
         return Ok(());
@@ -117,14 +117,14 @@ fn check_enterprise(route: &Route, query: &str, headers: Headers<'_, '_>) -> Res
     Ok(())
 }
 
-/// A request's target without scheme and host, which clients say to a proxy.
+/// Strips the scheme and host, which clients include when they talk to a proxy.
 fn origin_form(target: &str) -> &str {
     let behind = ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
     behind.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |at| &rest[at..]))
 }
 
-/// Whether a web page asks that is not from this host. Its name may lead here all the same (DNS rebinding), and whoever looks at
-/// it in a browser on a server's own host does not know that it asks.
+/// Whether the request comes from a web page of another host. A browser on the server's host could send it without the user's
+/// knowledge, across origins or through DNS rebinding.
 pub fn is_of_foreign_page(headers: Headers<'_, '_>) -> bool {
     let host = |name| {
         let place = String::from_utf8_lossy(headers.first(name));
@@ -138,7 +138,7 @@ pub fn is_of_foreign_page(headers: Headers<'_, '_>) -> bool {
     is_page && (!is_here || !origin.is_empty() && origin != host)
 }
 
-/// The token that a request's headers show.
+/// Reads the token from `X-Consul-Token` or `Authorization: Bearer`.
 fn token<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
     let bearer = headers.first("authorization").split_at_checked(7);
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
@@ -194,12 +194,12 @@ impl Asked {
         Ok(asked)
     }
 
-    /// What stands in the path behind its route.
+    /// The route's argument: the rest of the path after the route's prefix.
     pub fn key(&self) -> &[u8] {
         &self.path[self.at..]
     }
 
-    /// The same where it is a name; `missing`: what to say if there is none.
+    /// The route's argument as a string. `missing` is the error text if it is empty.
     pub fn name(&self, missing: &'static str) -> Result<&str, Stopped> {
         match std::str::from_utf8(self.key()) {
             Ok("") => Err(Refused::new(400, missing).into()),
@@ -215,12 +215,12 @@ impl Asked {
         })
     }
 
-    /// The parameter is there, with or without a value.
+    /// Whether the parameter is present, with or without a value.
     pub fn has(&self, name: &str) -> bool {
         self.params().any(|(said, _)| said == name)
     }
 
-    /// Its first value.
+    /// The parameter's first value.
     pub fn param(&self, name: &str) -> Option<Cow<'_, str>> {
         self.all(name).next()
     }
@@ -233,7 +233,7 @@ impl Asked {
         })
     }
 
-    /// A number, if it is given. `Err`: Go's words for what is none.
+    /// Parses an optional numeric parameter. The error text is Go's.
     pub fn number(&self, name: &str) -> Result<Option<u64>, Refused> {
         let Some(text) = self.param(name) else { return Ok(None) };
         if text.is_empty() && name == "index" {
@@ -243,7 +243,7 @@ impl Asked {
         text.parse().map(Some).map_err(bad)
     }
 
-    /// Of these, more than one is given: they mean different things.
+    /// Fails if more than one of these mutually exclusive parameters is present.
     pub fn conflict(&self, names: &[&str]) -> Result<(), Refused> {
         if names.iter().filter(|name| self.has(name)).count() < 2 {
             return Ok(());
@@ -254,7 +254,7 @@ impl Asked {
         Err(Refused::new(400, format!("Conflicting flags: {}", all.join("&"))))
     }
 
-    /// How fresh the answer must be. `age`: what this server has may be so old.
+    /// The consistency level that the request needs. `age` is how stale this server's state may be.
     pub fn level(&self, age: Nanos) -> Result<Level, Refused> {
         if self.query.is_empty() {
             return Ok(Level::Linearizable);
@@ -275,12 +275,12 @@ impl Asked {
         Ok(if says_stale && is_fresh_enough || self.is_cached() { Level::Local } else { Level::Linearizable })
     }
 
-    /// Its client takes what an agent would have in its cache: here that is the server's own state.
+    /// Whether the client accepts a response from an agent's cache. The server's local state serves as that cache.
     pub fn is_cached(&self) -> bool {
         self.has("cached") && CACHED.contains(&self.route.path)
     }
 
-    /// How long it waits for news.
+    /// The timeout of a blocking query.
     pub fn wait(&self) -> Result<Nanos, Refused> {
         let Some(text) = self.param("wait").filter(|text| !text.is_empty()) else { return Ok(WAIT) };
         let text = text.strip_prefix('-').map_or(&*text, |_| "0");
@@ -288,21 +288,22 @@ impl Asked {
         Ok(if wait == Nanos(0) { WAIT } else { wait.min(WAIT_MAX) })
     }
 
-    /// The address that asks. An answer may depend on it only if `is_by_host` says so: others are shared between hosts.
+    /// The client's address. A blocking query may use it only if `is_by_host` is true, because other responses are shared between
+    /// hosts.
     pub fn from(&self) -> IpAddr {
         let waits = self.route.method == "GET" && self.index > 0;
         debug_assert!(!waits || self.is_by_host(), "{} is shared between hosts", self.route.path);
         self.host.0
     }
 
-    /// Each host gets an answer of its own.
+    /// Whether the response depends on the client's host.
     fn is_by_host(&self) -> bool {
         ["/v1/agent/", "/v1/event/list", "/v1/query/"].iter().any(|path| self.route.path.starts_with(path))
             || self.param("near").is_some_and(|near| near == "_agent")
     }
 
-    /// Clients that wait for the same question get one answer. So it has all that an answer depends on: who asks, for what, and
-    /// in which form. It leaves out what the client has seen and how long it waits.
+    /// Blocking queries with equal keys share one response. The key therefore covers everything that the response depends on:
+    /// caller, path, parameters and encoding. It omits `index` and `wait`.
     pub fn question(&self) -> Vec<u8> {
         let form = [self.accepts_gzip, self.accepts_text, self.is_old, self.was_missing].map(u8::from);
         let host = if self.is_by_host() { self.host.0.to_string() } else { String::new() };

@@ -1,5 +1,5 @@
-//! Who asks, and what that entitles them to. A route's line in `ROUTES` says which right it needs; a route that shows rows asks
-//! `Scene::sees` for each. What is written is judged by the realm, in the order of the log. All of them ask the same `Rights`.
+//! Authorization. A route's entry in `ROUTES` names the permission that it needs. Handlers that list rows call `Scene::sees` for
+//! each row. The realm authorizes writes in log order. All three use the same `Rights`.
 
 use std::str::FromStr;
 
@@ -13,11 +13,11 @@ use super::reply::Refused;
 use super::request::Asked;
 use super::{Config, Scene};
 
-/// What a route needs.
+/// The permission that a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Right(pub On, pub Access);
 
-/// Whether rights are asked for at all, and what holds where no rule speaks.
+/// Whether ACLs are enabled, and the default policy if no rule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub enum Guard {
@@ -49,12 +49,12 @@ impl TryFrom<String> for Guard {
 }
 
 impl<'a> Scene<'a> {
-    /// On behalf of the node itself.
+    /// A context for the node itself, which has all permissions.
     pub fn new(config: &'a Config, standing: &'a Standing) -> Scene<'a> {
         Scene { config, standing, by: None, rights: Rights::default() }
     }
 
-    /// On behalf of whoever shows this token, or none.
+    /// Restricts the context to a token's permissions. An empty secret selects the anonymous token.
     pub fn by(self, token: &str, state: &'a State) -> Result<Scene<'a>, Refused> {
         let is_open = match self.config.guard {
             Guard::Off => return Ok(self),
@@ -65,29 +65,28 @@ impl<'a> Scene<'a> {
         Ok(Scene { by, rights: state.rights(by).map_err(|why| Refused::new(403, why))?, ..self })
     }
 
-    /// Whether whoever asks may see a row about the thing of this name. Rows that they may not see are left out, and the
-    /// response says that there are some.
+    /// Whether the caller may read the named resource. A denial is recorded, so that the response can report hidden rows.
     pub fn sees(&self, on: On, name: impl AsRef<[u8]>) -> bool {
         self.rights.sees(on, name.as_ref())
     }
 
-    /// The same for what belongs to a node and to one of its services; an empty name: to the node alone.
+    /// Like `sees`, for a node and one of its services. With an empty `service`, only the node is checked.
     pub fn sees_both(&self, node: &str, service: &str) -> bool {
         self.sees(On::Node, node) && (service.is_empty() || self.sees(On::Service, service))
     }
 
-    /// The same for one thing that was asked for by its name, or is to be changed: without the right it is refused.
+    /// Fails with 403 unless the caller has this access to the named resource.
     pub fn needs(&self, on: On, access: Access, name: impl AsRef<[u8]>) -> Result<(), Refused> {
         self.rights.needs(on, access, name.as_ref()).map_err(|why| Refused::new(403, why))
     }
 
-    /// Whether answers may show the secrets of tokens. Callers who may write ACLs could make any token.
+    /// Whether responses may include token secrets. Callers who may write ACLs could create any token anyway.
     pub fn sees_secrets(&self) -> bool {
         self.rights.allows(On::Acl, Access::ToWrite, b"")
     }
 }
 
-/// What a request sees, once it has the right that its route's line names: see the table in the README.
+/// Resolves the request's token and checks the permissions that apply to the whole route. See the table in the README.
 pub fn admit<'a>(
     asked: &Asked,
     config: &'a Config,
@@ -96,7 +95,7 @@ pub fn admit<'a>(
 ) -> Result<Scene<'a>, Refused> {
     let Right(on, access) = asked.route.right;
     let scene = match Scene::new(config, standing).by(&asked.token, state) {
-        // What anybody may ask needs no token, and so no good one.
+        // A public route needs no token, so an invalid one is ignored.
         Err(_) if on == On::Nothing => Scene::new(config, standing).by("", state)?,
         scene => scene?,
     };

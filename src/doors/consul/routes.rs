@@ -1,7 +1,7 @@
-//! Every request that this door takes, a line for each: its method and path, what it needs the right to do, and who answers.
+//! The route table: the method, path, required permission and handler of every endpoint.
 //!
-//! A path that ends with a slash takes what stands behind it as its argument. To add one: write a function of one of the four
-//! kinds of `Action` in the file of its subject, and its line here.
+//! A path that ends with a slash takes the rest of the request's path as its argument. To add an endpoint, write a handler with
+//! one of the signatures in `Action`, and add its entry here.
 
 use quorate_base::MemberChange;
 use quorate_realms::catalog::State;
@@ -26,22 +26,22 @@ pub struct Route {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
-    /// Answers from what the node knows of itself and its cluster.
+    /// Responds without reading the catalog.
     Say(fn(&Asked, &Scene<'_>, &mut Reply) -> Result<(), Stopped>),
-    /// Answers from the catalog. `Reply::since` says of which data, and makes it a blocking query.
+    /// Responds from the catalog. The handler supports blocking queries by calling `Reply::block_on`.
     Read(fn(&Asked, &Scene<'_>, &State, &mut Reply) -> Result<(), Stopped>),
-    /// Says what is to be done, and who makes an answer of what has become of it.
+    /// Builds operations from the request alone.
     Write(fn(&Asked, &Scene<'_>, &mut Ops) -> Result<Finish, Stopped>),
-    /// The same for what depends on the catalog as it is.
+    /// Builds operations after a linearizable read of the catalog.
     Change(fn(&Asked, &Scene<'_>, &State, &mut Ops) -> Result<Finish, Stopped>),
-    /// The same for a check's owner, who mostly says what is known: this server's state is asked first, and the leader's if that
-    /// does not show it to be so.
+    /// Updates a TTL check, which usually changes nothing. The handler first runs on the local state to detect that case, and
+    /// then again after a linearizable read.
     Refresh(fn(&Asked, &Scene<'_>, &State, &mut Ops) -> Result<Finish, Stopped>),
-    /// Says that a session lives: see `renewals`.
+    /// Renews a session. See `renewals`.
     Renew,
-    /// Takes a snapshot: see `archive`.
+    /// Restores a snapshot. See `archive`.
     Restore,
-    /// Has the leader change the members, or make way.
+    /// Requests a membership change or a leadership transfer.
     Members(fn(&Asked, &Scene<'_>) -> Result<MemberChange, Refused>),
 }
 
@@ -51,7 +51,7 @@ const fn route(method: &'static str, path: &'static str, right: Right, action: A
     Route { method, path, right, action }
 }
 
-/// The most frequent first.
+/// All routes. The search is linear, so the most frequent come first.
 pub static ROUTES: &[Route] = &[
     route("GET", "/v1/kv/", Right(Key, ToRead), Read(kv::get)),
     route("PUT", "/v1/kv/", Right(Key, ToWrite), Write(kv::put)),
@@ -195,7 +195,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/status/peers", Right(Nothing, ToRead), Say(status::peers)),
 ];
 
-/// The route of a request, and where its argument begins.
+/// Finds the route for a method and path.
 pub fn find(method: &str, path: &[u8]) -> Result<(&'static Route, usize), Refused> {
     let fits = |route: &Route| match route.path.ends_with('/') {
         true => path.starts_with(route.path.as_bytes()),

@@ -1,4 +1,4 @@
-//! `filter`: which rows of a list are shown. What an expression may name is said here, for each kind of row.
+//! The fields that a `?filter` expression may refer to, for each kind of row.
 
 use quorate_wire::filter::Shape::{self, Bool, List, Map, Struct, Text, Texts, Whole};
 use quorate_wire::filter::{Fields, Filter};
@@ -50,7 +50,7 @@ pub const CHECK: &Fields = &[
 pub const MEMBER: &Fields =
     &[("Name", Text), ("Addr", Text), ("Port", Whole), ("Tags", Map(&Text)), ("Status", Whole)];
 
-/// Of `catalog/service`.
+/// A row of `/v1/catalog/service/`.
 pub const INSTANCE: &Fields = &[
     ("ID", Text),
     ("Node", Text),
@@ -71,10 +71,10 @@ pub const INSTANCE: &Fields = &[
     ("ServiceEnableTagOverride", Bool),
 ];
 
-/// Of `health/service`.
+/// A row of `/v1/health/service/`.
 pub const HEALTH: &Fields = &[("Node", Struct(NODE)), ("Service", Struct(SERVICE)), ("Checks", List(CHECK))];
 
-/// Leaves those that fit, of an array or of an object of rows.
+/// Applies `?filter` to a finished body, which is an array or an object of rows.
 pub fn retain(asked: &Asked, fields: &'static Fields, reply: &mut Reply) -> Result<(), Stopped> {
     let Some(text) = asked.param("filter").filter(|text| !text.is_empty()) else { return Ok(()) };
     let filter = Filter::new(&text, fields).map_err(|why| Refused::new(500, why))?;

@@ -1,4 +1,4 @@
-//! Secrets that nobody can foretell, and that no log line holds.
+//! Generates unpredictable token secrets and keeps them out of debug output.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use ring::hmac;
 pub struct Secrets {
     /// Drawn at random when the node starts.
     pub seed: [u8; 32],
-    /// Of the token that the configuration makes; empty: of none.
+    /// The secret of the initial management token. Empty if none is configured.
     pub management: String,
 }
 
@@ -22,7 +22,7 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// One for each id, which is no secret itself.
+    /// Derives a secret from an id. The id may be public.
     pub fn of(&self, id: &Id) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.seed);
         uuid(hmac::sign(&key, id).as_ref().first_chunk().expect("a signature has 32 bytes"))

@@ -1,4 +1,4 @@
-//! The Consul door of a whole node: its keys, and what its lanes share.
+//! The node-wide part of the Consul door: its settings and the state that all lanes share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,33 +14,33 @@ use super::rights::Guard;
 use super::{Config, Consul, IN_TLS, LISTENER, World};
 
 keys! {
-    /// What an operator says to the Consul door.
+    /// The settings of the Consul door.
     pub struct Args {
-        /// Where Consul's clients are listened for, or off [default: off; 127.0.0.1:8500 and up in `quorate dev`]
+        /// Address of the Consul HTTP API, or off [default: off; 127.0.0.1:8500 and up in `quorate dev`]
         pub consul: Listen,
-        /// Where they are listened for in TLS
+        /// Address of the Consul HTTP API over TLS
         pub consul_tls: SocketAddr,
-        /// Whether Consul's clients need tokens: with `deny` and `allow`, which say what holds where no rule speaks, or `off`.
-        /// Consul's own `default_policy` is `allow` unless it is changed [default: off]
+        /// Consul ACLs: `off`, or the default policy `deny` or `allow`, which applies if no rule matches. Consul's own
+        /// `default_policy` defaults to `allow` [default: off]
         pub consul_acl: Guard,
-        /// A file with the secret of a token that may do everything; the token is made if there is none with it
+        /// File with the secret of a management token; the token is created if it does not exist
         pub consul_acl_initial_management: PathBuf,
-        /// Lets `consul acl bootstrap` make a first token again: the reset index that it has named
+        /// Allow `consul acl bootstrap` once more; pass the reset index from its error message
         pub consul_acl_reset: u64,
-        /// Whether each host that asks is a node of the catalog, or all but the servers are `one`, as for clients that come
-        /// through a balancer [default: each]
+        /// `each`: every client host is a catalog node. `one`: all hosts except the servers share one node, for clients behind a
+        /// load balancer [default: each]
         pub consul_hosts: Hosts,
-        /// Checks that clients on the server's own host register may run programs [default: false]
+        /// Allow script checks that are registered from the server's own host [default: false]
         pub consul_script_checks: bool,
-        /// Networks that checks may reach which were registered elsewhere than on the server's own host, such as
-        /// 10.0.0.0/8,fd00::/8 [default: any but the server's own loopback and link-local addresses]
+        /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8 [default: any but the server's
+        /// own loopback and link-local addresses]
         pub consul_check_nets: Nets,
-        /// Connections of Consul's clients from one address, 0 for any number [default: 1000, or any number on loopback]
+        /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or unlimited on loopback]
         pub consul_per_address: u32,
     }
 }
 
-/// Which hosts are told apart.
+/// How client hosts map to catalog nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hosts {
@@ -80,7 +80,7 @@ impl quorate_door::Server for Server {
             return Err(bad("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
         let at = args.consul.and_then(Listen::at);
-        // Where other hosts come as well, loopback has the same bound.
+        // If any listener is reachable from other hosts, its limit applies to loopback too.
         let most = at.into_iter().chain(args.consul_tls).max_by_key(|at| !at.ip().is_loopback());
         let config = Config {
             address: at.map(|at| at.ip()).filter(|ip| !ip.is_unspecified()),
@@ -133,7 +133,7 @@ impl quorate_door::Server for Server {
         let _ = self.0.house.0.set(house.clone());
     }
 
-    /// Brings what was found of checks to the first lane.
+    /// The worker wakes lane 0 when probe results arrive.
     fn worker(&self) -> Option<Worker> {
         let found = self.0.found.clone();
         let work = move || {

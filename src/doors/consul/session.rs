@@ -1,4 +1,4 @@
-//! One connection: its requests, one after the other.
+//! The state of one connection, and the writing of its responses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,18 +23,18 @@ use super::rights::{Guard, On};
 use super::routes::Action;
 use super::{Consul, LEVEL, Scene, Told, operator, rights, sessions, write};
 
-/// A transaction in base64, and what stands around it.
+/// The largest request body. It fits a transaction with a maximal value in base64.
 const BODY_MAX: usize = 1 << 20;
-/// How the one request begins whose body has any length.
+/// The start of a snapshot upload, the only request whose body is unbounded.
 const ARCHIVE: &[u8] = b"PUT /v1/snapshot";
-/// So long a request waits for a leader.
+/// How long a request waits for a leader.
 const HOLD: Nanos = Nanos(7_000_000_000);
-/// And so long until it is asked once more what no quorum has confirmed.
+/// The delay before retrying a read that no quorum confirmed.
 const AGAIN: Nanos = Nanos(50_000_000);
-/// So long a request may take to come, and so often an archive must have got on.
+/// The time allowed for receiving a request. A snapshot upload must make progress in each such period.
 pub(super) const PATIENCE: Nanos = Nanos(30_000_000_000);
 
-/// Said of what may have been done, and of what certainly was not.
+/// The error for a write that may or may not have been committed.
 pub const LOST: &str = "leadership lost while committing log";
 const NO_LEADER: &str = "No cluster leader";
 const FOREIGN: &str = "a web page of another host may not ask here; with access control (--consul-acl) it may, if it has a token";
@@ -44,49 +44,49 @@ pub struct Session {
     guard: Guard,
     requests: Requests,
     pub(super) doing: Doing,
-    /// The connection ends with the response.
+    /// The connection closes after the current response.
     pub(super) closes: bool,
-    /// The response has begun, and has no end.
+    /// An endless response has started.
     streams: bool,
-    /// When the beginning of a request came that is not whole; 0: there is none.
+    /// When the first bytes of an incomplete request arrived, or 0.
     since: Nanos,
-    /// An archive follows the request.
+    /// Set if the request's body is a snapshot that has not been read yet.
     coming: Option<Coming>,
 }
 
 #[derive(Clone, Copy)]
 pub struct Coming {
-    /// `None`: it comes in chunks.
+    /// The body's length. `None` if it is chunked.
     pub length: Option<u64>,
-    /// The connection ends with the response, also if all of it is read.
+    /// The client wants the connection closed, even after a complete upload.
     pub closes: bool,
 }
 
-/// What the request under way waits for.
+/// The event that the current request is waiting for.
 #[derive(Default)]
 pub(super) enum Doing {
     #[default]
     Nothing,
-    /// A leader.
+    /// Waiting for a leader.
     Held(Box<Asked>),
     State(Box<Asked>),
     Outcome(Box<Asked>, Finish),
-    /// To be renewed with others.
+    /// Waiting for a batch of session renewals.
     Renewal(Box<Asked>),
-    /// The same for a check.
+    /// Waiting for the next round of TTL check updates.
     Refresh(Box<Asked>),
-    /// News for its group, until its time is over.
+    /// A blocking query, with its group and deadline.
     News(u32, Nanos),
-    /// Its client, to read on: the answer is written in parts.
+    /// Writing a long response in parts, as the client reads them.
     Long(Box<Long>),
-    /// The same of an answer that others get, too: so much of it is out.
+    /// Sending a shared response, with the number of bytes sent so far.
     Copied(Arc<Vec<u8>>, usize),
-    /// More of an archive, or that the log has what has come of it.
+    /// Waiting for more bytes of a snapshot.
     Restoring(Box<Restore>),
     Staged(Box<Restore>),
-    /// Lines of the log, until its client hangs up.
+    /// Streaming log lines until the client disconnects.
     Lines(Box<Monitor>),
-    /// Time for the next part of an answer that has no end.
+    /// Waiting to send the next part of an endless response.
     Repeat(Box<Asked>),
 }
 
@@ -97,7 +97,7 @@ impl Session {
         Session { from, guard, requests, doing, closes, streams, since, coming }
     }
 
-    /// It has asked a blocking query.
+    /// Whether a blocking query is waiting on this connection.
     pub fn awaits_news(&self) -> bool {
         matches!(self.doing, Doing::News(..))
     }
@@ -140,10 +140,10 @@ impl Session {
                 }
                 Front::Whole(request) => {
                     self.since = Nanos(0);
-                    // As in Consul, a response in HTTP/1.0 never says that the connection stays open, so it ends.
+                    // Like Consul, this door does not offer keep-alive to HTTP/1.0 clients.
                     let closes = request.closes || request.is_old;
                     self.coming = is_archive.then_some(Coming { length, closes });
-                    // Until the archive is read, what comes is no request.
+                    // If the upload fails early, close the connection, so that its body is not parsed as requests.
                     self.closes = closes || is_archive;
                     if self.guard == Guard::Off
                         && self.from.is_loopback()
@@ -180,14 +180,14 @@ impl Session {
             }
             if cx.standing().level < LEVEL {
                 if cx.now < asked.since.plus(HOLD) {
-                    return self.hold(cx, asked); // The first leader of a cluster has yet to hear what the others know.
+                    return self.hold(cx, asked); // A new cluster has not agreed on its feature level yet.
                 }
                 let text =
                     "a member runs a release that does not know Consul's catalog yet; upgrade all of them";
                 return self.refuse(cx, &Refused::new(500, text));
             }
         }
-        // Who may do what is known to the state alone.
+        // Checking permissions requires the state.
         let is_free = asked.route.right.0 == On::Nothing && matches!(asked.action, Action::Say(_));
         match asked.action {
             Action::Read(_) => self.ask(cx, asked, level),
@@ -203,7 +203,7 @@ impl Session {
         }
     }
 
-    /// Until there is a leader, for a while.
+    /// Holds the request until there is a leader or the wait times out.
     fn hold(&mut self, cx: &mut Cx<'_>, asked: Box<Asked>) {
         let until = asked.since.plus(HOLD);
         if cx.now >= until {
@@ -215,13 +215,13 @@ impl Session {
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, asked: Box<Asked>, level: Level) {
-        // From this answer on it hears of what changes.
+        // `WATCHED` also subscribes this lane to all changes after the returned state.
         let query = if asked.index > 0 || asked.has("hash") { WATCHED } else { STATE };
         cx.read(RealmId::Catalog, level, 0, |out| out.push(query));
         self.doing = Doing::State(asked);
     }
 
-    /// What this server's own state says is not enough.
+    /// Retries with a linearizable read, because the local state may be stale.
     fn ask_again(&mut self, cx: &mut Cx<'_>, mut asked: Box<Asked>) {
         asked.is_again = true;
         self.ask(cx, asked, Level::Linearizable);
@@ -248,7 +248,7 @@ impl Session {
         }
     }
 
-    /// The leader has been told of its check, or will be before it is asked.
+    /// Continues a TTL check update after its round. The timer reset reaches the leader before this read does.
     pub fn on_refresh(&mut self, cx: &mut Cx<'_>) {
         let level = if planted::is(Bug::RefreshHere) { Level::Local } else { Level::Linearizable };
         match std::mem::take(&mut self.doing) {
@@ -265,13 +265,13 @@ impl Session {
             return self.finish(door, cx, asked, reply, said);
         }
         let Answer::Catalog(state) = answer else {
-            asked.touched = 0; // Whoever leads next has not heard that sign of life.
+            asked.touched = 0; // The next leader has not received the timer reset.
             return self.hold(cx, asked);
         };
         self.act(door, cx, asked, Some(state));
     }
 
-    /// `state`: of an action that needs it, or where rights are asked for.
+    /// Authorizes the request and runs its handler. `state` is present if the action or the ACL check needs it.
     fn act(&mut self, door: &mut Consul, cx: &mut Cx<'_>, asked: Box<Asked>, state: Option<&Arc<State>>) {
         let fresh = door.fresh_id();
         let admitted = match state {
@@ -280,7 +280,7 @@ impl Session {
         };
         let scene = match admitted {
             Ok(scene) => scene,
-            // Its token may have been made a moment ago, by another node.
+            // The token may have just been created through another node.
             Err(refused)
                 if !asked.is_again
                     && (refused.text == NO_TOKEN || matches!(asked.action, Action::Refresh(_))) =>
@@ -344,7 +344,7 @@ impl Session {
                     let restore = Restore::new(asked, coming, &scene, state, fresh);
                     self.begin_archive(cx, restore.into());
                 }
-                // By that path alone it is known before its body is read.
+                // Uploads are recognized by their literal path, before the body is read.
                 None => self.refuse(cx, &Refused::new(400, "a snapshot is put to /v1/snapshot, spelled so")),
             },
             (Action::Read(_) | Action::Change(_) | Action::Refresh(_) | Action::Restore, None) => {
@@ -353,7 +353,7 @@ impl Session {
         }
     }
 
-    /// A route has answered, or said why not.
+    /// Acts on a handler's result: responds, starts a stream, or parks a blocking query.
     pub(super) fn finish(
         &mut self,
         door: &mut Consul,
@@ -386,7 +386,7 @@ impl Session {
             }
             Err(Stopped::Waits(news)) => {
                 let wait = asked.wait().unwrap_or(HOLD);
-                // A crowd that has come at once does not come back at once.
+                // Jitter keeps clients that arrived together from timing out together.
                 let jitter = (cx.now.0 ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15))
                     % (wait.0 / 16).max(1);
                 let until = asked.since.plus(wait).plus(Nanos(jitter));
@@ -418,27 +418,27 @@ impl Session {
         self.end(cx);
     }
 
-    /// A response that begins at `start` says so if the connection ends with it.
+    /// Adds `Connection: close` to the response at `start` if the connection will close.
     pub(super) fn tell_end(&self, out: &mut Vec<u8>, start: usize) {
         if self.closes {
             put_close(out, start);
         }
     }
 
-    /// Whatever it asks.
+    /// Sends an error and closes the connection.
     pub fn refuse_all(&mut self, cx: &mut Cx<'_>, refused: &Refused) {
         self.closes = true;
         self.refuse(cx, refused);
     }
 
-    /// To a request that waits for it.
+    /// Responds to a pending session renewal.
     pub fn answer(&mut self, cx: &mut Cx<'_>, reply: &Reply) {
         if let Doing::Renewal(asked) = std::mem::take(&mut self.doing) {
             self.say(cx, &asked, reply, &mut Press::default());
         }
     }
 
-    /// The whole response is written.
+    /// Ends the request after its whole response has been written.
     pub(super) fn end(&mut self, cx: &mut Cx<'_>) {
         cx.alarm(Nanos::MAX);
         self.doing = Doing::Nothing;
@@ -447,7 +447,7 @@ impl Session {
         }
     }
 
-    /// There is news for its group.
+    /// Delivers a group's result to this connection's blocking query.
     pub(super) fn on_news(&mut self, door: &mut Consul, cx: &mut Cx<'_>, group: u32, told: &Told) {
         if !matches!(self.doing, Doing::News(of, _) if of == group) {
             return;
@@ -461,7 +461,7 @@ impl Session {
         }
     }
 
-    /// As much of it as its client may leave unread.
+    /// Sends as much of a shared response as the output buffer's limit allows.
     fn copy(&mut self, cx: &mut Cx<'_>, response: Arc<Vec<u8>>, from: usize) {
         let end = response.len().min(from + UNREAD_MAX.saturating_sub(cx.out_len()));
         let start = cx.out().len();
@@ -521,7 +521,7 @@ impl Session {
             Doing::Repeat(asked) if cx.out_len() == 0 => self.ask(cx, asked, Level::Local),
             Doing::Repeat(asked) => {
                 self.doing = Doing::Repeat(asked);
-                cx.alarm(cx.now.plus(monitor::PAUSE)); // Its client has yet to read what there was.
+                cx.alarm(cx.now.plus(monitor::PAUSE)); // The client has not read the previous part yet.
             }
             other => self.doing = other,
         }
@@ -533,7 +533,7 @@ impl Session {
         }
     }
 
-    /// Whose records the catalog keeps until all of them have come: see `Restore`.
+    /// The id of this connection's snapshot upload, if the catalog holds staged records for it.
     pub fn staged(&self) -> Option<u64> {
         if let Doing::Restoring(restore) | Doing::Staged(restore) = &self.doing {
             restore.staged()
@@ -542,7 +542,7 @@ impl Session {
         }
     }
 
-    /// The group that it waits in.
+    /// The group of this connection's blocking query.
     pub fn group(&self) -> Option<u32> {
         if let Doing::News(group, _) = self.doing { Some(group) } else { None }
     }

@@ -1,4 +1,4 @@
-//! `/v1/session/`: what holds keys.
+//! `/v1/session/`: Consul sessions, which hold locks on keys.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, span_or_none};
@@ -23,7 +23,7 @@ use super::{Scene, shapes};
 const SECOND: u64 = 1_000_000_000;
 const DELAY_MAX: u64 = 60 * SECOND;
 
-/// An id as it is written; `None`: no session has it.
+/// Parses a UUID. Returns `None` if it is malformed.
 pub fn parse(text: &str) -> Option<Id> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let mut id = [0; 16];
@@ -54,7 +54,7 @@ fn unfit(text: String) -> Refused {
     Refused::new(400, format!("Request decode failed: {text}"))
 }
 
-/// The record of a session as a client describes it, on this node.
+/// Validates a session's definition and calls `f` with its record on `node`.
 pub fn with_session<T>(
     object: &Map<String, Value>,
     node: &str,
@@ -80,7 +80,7 @@ pub fn with_session<T>(
     fields.raw("ServiceChecks", &checks.of_services);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
     let deletes = u64::from(behavior == "delete");
-    // Clients halve their time to live, because a session lives twice as long.
+    // As in Consul, a session lives for twice its TTL. Clients rely on this.
     Ok(f(Session {
         node,
         span: if planted::is(Bug::SessionAsAsked) { span.0 } else { 2 * span.0 },
@@ -101,7 +101,7 @@ fn created(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Re
     Ok(())
 }
 
-/// As text or as a number. Less than a millisecond of it counts as seconds.
+/// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 count as seconds.
 fn delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
@@ -112,7 +112,7 @@ fn delay(value: &Value) -> Result<u64, String> {
     Ok(if nanos < 1_000 { nanos * SECOND } else { nanos })
 }
 
-/// 0: for ever.
+/// Parses a session's TTL. 0 means that it never expires.
 fn span(ttl: &str) -> Result<Nanos, Refused> {
     if ttl.is_empty() {
         return Ok(Nanos(0));
@@ -128,12 +128,12 @@ fn span(ttl: &str) -> Result<Nanos, Refused> {
     Ok(span)
 }
 
-/// What a session ends with.
+/// The checks whose failure invalidates a session.
 struct Checks<'a> {
     of_node: Option<Vec<&'a str>>,
-    /// As they are shown.
+    /// `ServiceChecks` as JSON.
     of_services: String,
-    /// The ids of both, for the record.
+    /// The encoded ids of all node and service checks.
     ids: Vec<u8>,
 }
 
@@ -141,7 +141,7 @@ fn checks(object: &Map<String, Value>) -> Result<Checks<'_>, String> {
     let old = shapes::texts(object, "Checks")?;
     let is_given = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
     let of_node = if is_given { shapes::texts(object, "NodeChecks")? } else { Some(vec![HOST]) };
-    // What was the only list once. Empty, it empties the newer one.
+    // `Checks` is the legacy name of `NodeChecks`. An empty `Checks` overrides the newer field.
     let of_node = match old {
         Some(old) if old.is_empty() => Some(old),
         Some(old) if !is_given => Some(old),

@@ -1,5 +1,5 @@
-//! Which fields the objects have that clients send and get: a line for each. What they send is brought into this form once, when
-//! it comes; names match whatever their case is, with or without underscores, and what nobody knows is passed over.
+//! Schemas of the API's JSON objects. Input is normalized to its schema once, on arrival. Field names match regardless of case
+//! and underscores, and unknown fields are ignored.
 
 use quorate_base::{Nanos, span_or_none};
 use serde_json::{Map, Value};
@@ -15,23 +15,23 @@ enum Kind {
     Text,
     Number,
     Bool,
-    /// Texts by name, or `null`.
+    /// A map of strings, or `null`.
     Texts,
-    /// Texts one after the other, or `null`.
+    /// An array of strings, or `null`.
     List,
-    /// An object of this shape, whether it is there or not.
+    /// An object with these fields. If it is missing, all fields get their defaults.
     Object(&'static [Field]),
-    /// Such objects by name.
+    /// A map of objects with these fields.
     Objects(&'static [Field]),
-    /// Nanoseconds, or a text such as 10s, which it is shown as.
+    /// A duration, given in nanoseconds or as a string such as `10s`. The output is always a string.
     Span,
-    /// Whatever it is; otherwise this.
+    /// Any JSON value, with this default.
     Any(&'static str),
-    /// A number that has this one where it is missing.
+    /// A number with this default.
     Usually(u64),
-    /// The same of any value, in JSON.
+    /// A value of the given kind, with a default in JSON.
     Preset(&'static Kind, &'static str),
-    /// Left out where it says nothing.
+    /// A value that is omitted if empty.
     Filled(&'static Kind),
 }
 
@@ -41,14 +41,14 @@ const fn field(name: &'static str, kind: Kind) -> Field {
     Field { name, kind }
 }
 
-/// Of a node, besides `ID`, `Node` and `Address`.
+/// A node's fields, except `ID`, `Node` and `Address`.
 pub const NODE: &[Field] =
     &[field("Datacenter", Text), field("TaggedAddresses", Texts), field("Meta", Texts)];
 
 const ADDRESS: &[Field] = &[field("Address", Text), field("Port", Number)];
 const WEIGHTS: &[Field] = &[field("Passing", Usually(1)), field("Warning", Usually(1))];
 
-/// Of a service, besides `ID`, `Service` and `Tags`.
+/// A service's fields, except `ID`, `Service` and `Tags`.
 pub const SERVICE: &[Field] = &[
     field("Kind", Filled(&Text)),
     field("Address", Text),
@@ -63,7 +63,7 @@ pub const SERVICE: &[Field] = &[
     field("PeerName", Text),
 ];
 
-/// Of a check, besides `Node`, `CheckID`, `Status`, `Output` and what its service gives it.
+/// A check's fields, except `Node`, `CheckID`, `Status`, `Output` and those of its service.
 pub const CHECK: &[Field] = &[
     field("Name", Text),
     field("Notes", Text),
@@ -74,11 +74,11 @@ pub const CHECK: &[Field] = &[
     field("Definition", Object(DEFINITION)),
 ];
 
-/// Of a policy, besides `ID` and `Name`.
+/// A policy's fields, except `ID` and `Name`.
 pub const POLICY: &[Field] =
     &[field("Description", Text), field("Rules", Text), field("Datacenters", Filled(&Any("null")))];
 
-/// Of a role, besides that and what it is linked to.
+/// A role's fields, except `ID`, `Name` and its links.
 pub const ROLE: &[Field] = &[
     field("Description", Text),
     field("ServiceIdentities", Filled(&Any("null"))),
@@ -86,7 +86,7 @@ pub const ROLE: &[Field] = &[
     field("TemplatedPolicies", Filled(&Any("null"))),
 ];
 
-/// Of a token, besides its ids and times and what it is linked to.
+/// A token's fields, except its ids, times and links.
 pub const TOKEN: &[Field] = &[
     field("Description", Text),
     field("ServiceIdentities", Filled(&Any("null"))),
@@ -117,7 +117,7 @@ const DEFINITION: &[Field] = &[
     field("TTL", Filled(&Span)),
 ];
 
-/// Of a prepared query, besides `ID`, `Name` and `Session`.
+/// A prepared query's fields, except `ID` and `Name`.
 pub const QUERY: &[Field] = &[
     field("Session", Text),
     field("Token", Text),
@@ -155,7 +155,7 @@ pub const AUTOPILOT: &[Field] = &[
     field("UpgradeVersionTag", Text),
 ];
 
-/// How a check is probed: see `definitions`. What a server adds is no field here, or clients could say it.
+/// A probe's settings: see `definitions`. The server's own `Local` field is left out, so that clients cannot set it.
 pub const PROBE: &[Field] = &[
     field("Kind", Text),
     field("Interval", Filled(&Span)),
@@ -182,7 +182,7 @@ pub const PROBE: &[Field] = &[
     field("OutputMaxSize", Filled(&Number)),
 ];
 
-/// What an object has under a name; `Null` if nothing.
+/// Looks up a field, ignoring case and underscores. Returns `Null` if it is missing.
 pub fn get<'a>(object: &'a Map<String, Value>, name: &str) -> &'a Value {
     let is_it = |said: &str| {
         let letters = said.bytes().filter(|byte| *byte != b'_');
@@ -194,7 +194,7 @@ pub fn get<'a>(object: &'a Map<String, Value>, name: &str) -> &'a Value {
         .unwrap_or(&Value::Null)
 }
 
-/// The text of that name; empty if there is none.
+/// Reads a string field. A missing field is empty.
 pub fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, String> {
     match get(object, name) {
         Value::Null => Ok(""),
@@ -203,7 +203,7 @@ pub fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, S
     }
 }
 
-/// The texts of that name; `None`: there is nothing.
+/// Reads an optional array of strings.
 pub fn texts<'a>(object: &'a Map<String, Value>, name: &str) -> Result<Option<Vec<&'a str>>, String> {
     match get(object, name) {
         Value::Null => Ok(None),
@@ -227,7 +227,7 @@ fn mismatch(name: &str, value: &Value, wanted: &str) -> String {
     format!("json: cannot unmarshal {is} into Go struct field .{name} of type {wanted}")
 }
 
-/// The fields of a shape, as its records hold them: no braces around.
+/// Normalizes an object to a record's body: its fields without the enclosing braces.
 pub fn body(shape: &'static [Field], object: &Map<String, Value>) -> Result<String, String> {
     let mut out = Vec::new();
     put(shape, object, &mut out)?;
@@ -308,7 +308,7 @@ fn put_kind(name: &str, kind: &'static Kind, value: &Value, out: &mut Vec<u8>) -
     Ok(())
 }
 
-/// A span of time, which clients send as a text or as nanoseconds.
+/// Parses a duration from a string or a number of nanoseconds.
 pub fn nanos(value: &Value) -> Option<Nanos> {
     match value {
         Value::Null => Some(Nanos(0)),
@@ -319,7 +319,7 @@ pub fn nanos(value: &Value) -> Option<Nanos> {
     }
 }
 
-/// As Go shows it.
+/// Formats a duration as Go does.
 pub fn shown(Nanos(nanos): Nanos) -> String {
     let fraction = |unit: u64, name: &str| format!("{}{name}", nanos as f64 / unit as f64);
     match nanos {

@@ -1,4 +1,4 @@
-//! `/v1/status/`: who leads, and who the servers are. Scripts ask it until somebody does.
+//! `/v1/status/`: the addresses of the leader and its peers. Scripts poll this until there is a leader.
 
 use super::Scene;
 use super::host::shown_address;

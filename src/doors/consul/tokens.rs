@@ -1,4 +1,4 @@
-//! `/v1/acl/token` and what else has to do with tokens: how they are made, the first one above all.
+//! `/v1/acl/token` and related endpoints, including the ACL bootstrap.
 
 use quorate_base::date;
 use quorate_realms::catalog::fields::Fields;
@@ -19,7 +19,7 @@ use super::request::Asked;
 use super::rights::{Access, Guard, On};
 use super::{Config, Scene, sessions, shapes};
 
-/// Makes one, changes one, or makes one like another.
+/// Creates, updates or clones a token.
 pub fn put_token(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     if let Some(path) = asked.key().strip_suffix(b"/clone") {
         return clone(asked, path, scene, state, ops);
@@ -65,7 +65,7 @@ pub fn put_token(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops)
     Ok(shown)
 }
 
-/// An id that a client has thought of.
+/// Validates an id that the client chose.
 fn chosen(what: &str, text: &str, state: &State) -> Result<Id, Refused> {
     let refused = |why: &str| bad(format!("Invalid Token: {what} {why}"));
     let id = sessions::parse(text).ok_or_else(|| refused("- not a valid UUID"))?;
@@ -97,7 +97,7 @@ fn clone(
     Ok(shown)
 }
 
-/// Also of policies and roles.
+/// Deletes a token, policy or role.
 fn delete(kind: Kind, asked: &Asked, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     let word = ["policy", "role", "token"][kind as usize];
     let id = sessions::parse(
@@ -129,14 +129,14 @@ pub fn delete_role(asked: &Asked, _: &Scene<'_>, state: &State, ops: &mut Ops) -
     delete(Kind::Role, asked, state, ops)
 }
 
-/// A token that may do everything. `last`: when one was made so before.
+/// Creates a management token. `last` is the index of the previous bootstrap, or 0.
 fn first(last: u64, secret: &str, about: &str, ops: &mut Ops) {
     let body = hashed(shapes::TOKEN, &json!({ "Description": about }), &[&MANAGEMENT]).expect("it fits");
     let token = Grant { name: secret, policies: &MANAGEMENT, body: &body, ..Grant::default() };
     ops.push(&Op::Bootstrap(last, ops.fresh, token));
 }
 
-/// Once in a cluster's life, unless an operator allows it again by the index of the last time.
+/// Creates the first management token. This succeeds only once, unless the operator configures the reset index.
 pub fn bootstrap(_: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     let (last, allowed) = (state.changed(Topic::Bootstrap), scene.config.reset);
     if last > 0 && allowed > 0 && last != allowed {
@@ -152,14 +152,14 @@ fn bootstrapped(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(
     written.check("")?;
     if let Some(Found::Grant(kind, id, grant, names)) = Found::take(&mut Fields(written.body)) {
         put(&mut reply.body, kind, &id, &grant, names, true);
-        // Older clients look for it here.
+        // Older clients read the secret from `ID`.
         let also = format!("{{\"ID\":\"{}\",", grant.name);
         reply.body.splice(..1, also.into_bytes());
     }
     Ok(())
 }
 
-/// With access control on there are always some policies, and the token that the configuration names.
+/// If ACLs are enabled, creates the built-in policies and the initial management token where they are missing.
 pub fn register(config: &Config, state: &State, ops: &mut Ops) {
     let management = &config.secrets.management;
     if config.guard == Guard::Off {
@@ -173,7 +173,7 @@ pub fn register(config: &Config, state: &State, ops: &mut Ops) {
     }
 }
 
-/// Whether who asks may do this and that.
+/// Reports for each permission in the body whether the caller has it.
 pub fn authorize(asked: &Asked, scene: &Scene<'_>, _: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let wrong = |why: String| Refused::new(400, format!("Failed to decode request body: {why}"));
     let mut all: Vec<Value> = serde_json::from_slice(&asked.body).map_err(|why| wrong(why.to_string()))?;
@@ -194,7 +194,7 @@ pub fn authorize(asked: &Asked, scene: &Scene<'_>, _: &State, reply: &mut Reply)
     Ok(())
 }
 
-/// There is one datacenter, and nothing to be copied to another.
+/// Reports ACL replication as disabled, since there is only one datacenter.
 pub fn replication(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
     let never = "0001-01-01T00:00:00Z";
     let status = json!({
@@ -206,7 +206,7 @@ pub fn replication(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), St
     Ok(())
 }
 
-/// Auth methods and their rules: there are none.
+/// Lists auth methods or binding rules, of which there are none.
 pub fn none(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
     reply.body.extend_from_slice(b"[]");
     Ok(())

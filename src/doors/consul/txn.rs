@@ -1,5 +1,4 @@
-//! `/v1/txn`: operations on keys, nodes, services and checks that are all done, or none. One that only reads is answered from
-//! the state, and costs the log nothing.
+//! `/v1/txn`: atomic operations on keys, nodes, services and checks. A read-only transaction bypasses the log.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -96,7 +95,7 @@ fn read(asked: &Asked, ops: &mut Ops) -> Result<bool, Stopped> {
     Err(Stopped::Said(reply.into()))
 }
 
-/// Inside: why the operation fails before anybody looks.
+/// The outer error rejects the whole request. The inner error is reported for the one invalid operation.
 type Read = Result<Result<(), String>, Stopped>;
 
 fn unfit(why: String) -> Refused {
@@ -129,7 +128,7 @@ fn read_key(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
     Ok(Ok(()))
 }
 
-/// The thing that an operation is about, and the index that it must have.
+/// Returns an operation's node, service or check, and its expected `ModifyIndex`.
 fn thing(fields: &Map<String, Value>, name: &str) -> (Map<String, Value>, u64) {
     let thing = shapes::get(fields, name).as_object().cloned().unwrap_or_default();
     let index = shapes::get(&thing, "ModifyIndex").as_u64().unwrap_or(0);
@@ -190,7 +189,7 @@ fn put_results(reply: &mut Reply, found: &[u8]) {
             Found::Node(node) => put_node(object.name("Node"), &node),
             Found::Service(service) => put_service(object.name("Service"), &service),
             Found::Check(node, check, service) => put_check(object.name("Check"), node, &check, &service),
-            Found::Grant(..) => {} // No transaction has one.
+            Found::Grant(..) => {} // Transactions have no ACL operations.
         }
         object.end();
     });
@@ -207,7 +206,7 @@ fn finish(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Ref
     Ok(())
 }
 
-/// A transaction that only reads.
+/// Runs a read-only transaction.
 fn answer(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let mut ops = Ops::new([0; 16], None);
     read(asked, &mut ops)?;

@@ -1,5 +1,5 @@
-//! Blocking queries: who waits for what. All who ask the same question are a group; a change asks the state once for each group
-//! that it concerns, and one answer goes to all of it. A query that waits holds a place in a table and nothing else.
+//! The table of blocking queries. Identical queries form a group. After a change, the handler runs once for each affected group,
+//! and the group shares the response. A waiting query costs only its entry in this table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,27 +14,27 @@ use super::request::Asked;
 pub struct Waits {
     groups: BTreeMap<u32, Group>,
     by_question: BTreeMap<Vec<u8>, u32>,
-    /// By what a notice is in bytes: an exact one, or all that begin so.
+    /// Maps ranges of encoded notices to the groups that watch them.
     news: Ranges<u32>,
     named: u32,
-    /// Groups that may have an answer by a later state than the one at hand.
+    /// Groups affected by changes that the current state does not include yet.
     woken: BTreeSet<u32>,
-    /// The catalog is another one than the one at hand.
+    /// The catalog was replaced after the current state was read.
     pub has_jumped: bool,
-    /// Groups that the state at hand may have an answer for.
+    /// Groups to evaluate against the current state.
     due: BTreeSet<u32>,
-    /// It is of another catalog than the one before: all get an answer.
+    /// The current state is the first after a replacement, so every query gets a response.
     pub is_other: bool,
 }
 
 struct Group {
     asked: Asked,
-    /// With what each has seen.
+    /// The waiting connections, each with the index that it has seen.
     waiting: BTreeMap<ConnId, u64>,
     news: Vec<Handle>,
 }
 
-/// Where in the table something lies that a notice names.
+/// Encodes a notice as a key of the range table.
 fn place(notice: &Notice<'_>) -> Vec<u8> {
     let (tag, name) = match *notice {
         Notice::Topic(topic) => return vec![topic],
@@ -47,7 +47,7 @@ fn place(notice: &Notice<'_>) -> Vec<u8> {
 }
 
 impl Waits {
-    /// This connection waits for news of one of these. Returns its group.
+    /// Parks a connection until a change matches one of the encoded notices. Returns its group.
     pub fn join(&mut self, asked: Asked, news: &[u8], conn: ConnId) -> u32 {
         let (question, seen) = (asked.question(), asked.index);
         let number = *self.by_question.entry(question).or_insert_with(|| {
@@ -68,7 +68,7 @@ impl Waits {
         number
     }
 
-    /// It waits no more. Returns what it asked.
+    /// Removes a connection from its group and returns its request.
     pub fn leave(&mut self, number: u32, conn: ConnId) -> Option<Asked> {
         let group = self.groups.get_mut(&number)?;
         let index = group.waiting.remove(&conn)?;
@@ -90,7 +90,7 @@ impl Waits {
         self.due.remove(&number);
     }
 
-    /// A command has changed this. True: somebody may have an answer.
+    /// Wakes the groups that a command's changes affect. Returns whether any group is woken.
     pub fn hear(&mut self, changes: &[u8]) -> bool {
         if self.groups.is_empty() {
             return false;
@@ -103,7 +103,7 @@ impl Waits {
             }
             let (at, woken) = (place(&notice), &mut self.woken);
             if let Notice::Tree(_) = notice {
-                // Whoever waits for anything below it, too.
+                // A change to a prefix also wakes all queries under it.
                 for (handle, number) in self.news.all() {
                     if self.news.range(handle).is_some_and(|(start, _)| start.starts_with(&at)) {
                         woken.insert(*number);
@@ -117,13 +117,13 @@ impl Waits {
         !self.woken.is_empty()
     }
 
-    /// No state that is at hand counts any more.
+    /// Wakes all groups and discards the evaluations planned for the current state.
     pub fn wake_all(&mut self) {
         self.woken.extend(self.groups.keys());
         (self.due, self.is_other) = (BTreeSet::new(), false);
     }
 
-    /// A state has come, in which all is that was heard before.
+    /// Called when a state arrives. It includes all changes received so far.
     pub fn on_state(&mut self) {
         self.due.append(&mut self.woken);
         self.is_other |= std::mem::take(&mut self.has_jumped);
@@ -133,7 +133,7 @@ impl Waits {
         !self.woken.is_empty()
     }
 
-    /// The next group that the state at hand may have an answer for, and what it asks; its index is the lowest that anybody there has seen.
+    /// The next group to evaluate, and its request. The request carries the lowest index of the group's members.
     pub fn next(&mut self) -> Option<(u32, Asked)> {
         let (number, group) = loop {
             let number = self.due.pop_first()?;
@@ -145,7 +145,7 @@ impl Waits {
         Some((number, Asked { index, ..group.asked.clone() }))
     }
 
-    /// There is an answer with this index: who gets it. `None`: all do.
+    /// Removes and returns the members that have not seen `index`. With `None`, releases all members.
     pub fn release(&mut self, number: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&number) else { return Vec::new() };
         let is_news = |seen: u64| index.is_none_or(|index| index > seen);
@@ -168,8 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// Telling a state to thousands took more than a turn. Who was woken by a change in between was held against that state,
-    /// found no answer, and slept until its time was over.
+    /// Regression: answering thousands of queries takes several turns. A query woken in between was evaluated against the old
+    /// state, saw no change, and slept until its timeout.
     #[test]
     fn a_change_behind_the_state_at_hand_is_held_against_the_next_one() {
         let request = Request {

@@ -1,4 +1,4 @@
-//! Checks of the host that asks: made, refreshed by whoever they are about, and listed.
+//! `/v1/agent/check/`: registers, updates and lists the checks of the client's host.
 
 use quorate_base::Nanos;
 use quorate_realms::catalog::ops::{Op, Verb};
@@ -18,7 +18,7 @@ use super::super::rights::{Access, On};
 use super::super::{Scene, rows, shapes};
 use super::unfit;
 
-/// Bytes of its output that a check keeps.
+/// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;
 
 const STATUSES: [&str; 3] = ["passing", "warning", "critical"];
@@ -27,21 +27,21 @@ pub fn is_status(status: &str) -> bool {
     STATUSES.contains(&status)
 }
 
-/// A check about to be made.
+/// A check to be registered.
 pub struct Draft<'a> {
     pub id: &'a str,
     pub name: &'a str,
     pub notes: &'a str,
     pub status: &'a str,
     pub service: &'a str,
-    /// As they are shown.
+    /// The interval and timeout, formatted for responses.
     pub interval: &'a str,
     pub timeout: &'a str,
     pub definition: &'a Definition,
 }
 
 impl Draft<'_> {
-    /// One that was there keeps what it has found.
+    /// Appends the registration. An existing check keeps its status and output.
     pub fn push(&self, scene: &Scene<'_>, host: &Host, state: &State, ops: &mut Ops) -> Result<(), Refused> {
         let Definition { kind, ttl, grace, ref probe, .. } = *self.definition;
         admit(kind, scene, host)?;
@@ -75,7 +75,7 @@ impl Draft<'_> {
     }
 }
 
-/// Whether checks of this kind are run for this host.
+/// Rejects check types that this server does not run for the host.
 fn admit(kind: &str, scene: &Scene<'_>, host: &Host) -> Result<(), Refused> {
     let why = match kind {
         "docker" => {
@@ -130,7 +130,7 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) 
     Ok(say_nothing)
 }
 
-/// The one that is asked for.
+/// Finds the check that the path names.
 fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Check<'a>, Refused> {
     let id = String::from_utf8_lossy(asked.key());
     let found = state.check(&host.name, &id).filter(|check| check.id != HOST);
@@ -141,7 +141,7 @@ fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Check<'a>, R
     })
 }
 
-/// To write the check's service, or the node where it is the node's own.
+/// Requires write permission on the check's service, or on the node for a node check.
 fn needs_right(check: &Check<'_>, scene: &Scene<'_>, host: &Host, state: &State) -> Result<(), Refused> {
     match state.service(&host.name, check.service) {
         Some(service) => scene.needs(On::Service, Access::ToWrite, service.name),
@@ -157,7 +157,7 @@ pub fn deregister(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops
     Ok(say_nothing)
 }
 
-/// An output as it is kept: its beginning.
+/// Truncates an output to `OUTPUT_MAX` bytes and notes the original size.
 fn cut(output: &str) -> String {
     if output.len() <= OUTPUT_MAX {
         return output.into();
@@ -166,7 +166,7 @@ fn cut(output: &str) -> String {
     format!("{} ... (captured {OUTPUT_MAX} of {} bytes)", &output[..end], output.len())
 }
 
-/// One that says what is known already is a sign of life, which the leader hears; another goes into the log.
+/// Updates a TTL check. If status and output are unchanged, this only resets the leader's timer and bypasses the log.
 fn refresh(
     asked: &Asked,
     scene: &Scene<'_>,
@@ -176,7 +176,7 @@ fn refresh(
 ) -> Result<Finish, Stopped> {
     let host = scene.agent(asked, state)?;
     let (old, output) = (find(asked, &host, state)?, cut(output));
-    // What only says again that a check lives is no operation, and so judged by nobody else.
+    // A timer reset never reaches the realm's permission check, so check here.
     needs_right(&old, scene, &host, state)?;
     if old.ttl == 0 {
         let text = format!("CheckID {:?} does not have associated TTL", old.id);
@@ -219,7 +219,7 @@ pub fn update(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) ->
     refresh(asked, scene, state, ops, (status, output))
 }
 
-/// All but the one that says whether the host answers: that is the servers' affair.
+/// Lists the host's checks except `serfHealth`, which the servers manage.
 pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let host = scene.agent(asked, state)?;
     let mut all = Object::begin(&mut reply.body);
@@ -236,12 +236,12 @@ pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
     rows::retain(asked, rows::CHECK, reply)
 }
 
-/// Of a service's own definition: shown where it is said.
+/// Formats a duration of a check inside a service definition. An unset duration is empty.
 pub fn shown(span: Nanos) -> String {
     if span.0 == 0 { String::new() } else { shapes::shown(span) }
 }
 
-/// Whether a client has said anything at all.
+/// Returns the check's object unless it is missing or empty.
 pub fn says(check: &Value) -> Option<&Map<String, Value>> {
     check.as_object().filter(|check| !check.is_empty())
 }

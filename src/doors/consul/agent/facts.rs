@@ -1,4 +1,4 @@
-//! `/v1/agent/host` and `/v1/agent/metrics`: the machine, and the server's numbers by the names that Consul gives them.
+//! `/v1/agent/host` and `/v1/agent/metrics`: host information, and the server's metrics under Consul's names.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::super::json::put_value;
 use super::super::reply::{Refused, Reply, Stopped};
 use super::super::request::Asked;
 
-/// A file that the kernel writes; empty if there is none.
+/// Reads a system file. Returns an empty string on failure.
 fn read(scene: &Scene<'_>, path: &str) -> String {
     let read = scene.config.world.and_then(|world| (world.read)(Path::new(path)).ok());
     String::from_utf8_lossy(&read.unwrap_or_default()).trim_end().to_owned()
@@ -73,7 +73,7 @@ fn gauge(name: &str, value: u64) -> Value {
     json!({"Name": format!("consul.{name}"), "Value": value, "Labels": {}})
 }
 
-/// In milliseconds, as all of Consul's times are.
+/// Summarizes a histogram in milliseconds, Consul's unit for timings.
 fn sample(name: &str, times: &Published) -> Value {
     let (times, ms) = (times.read(), |nanos: f64| nanos / 1e6);
     json!({
@@ -83,10 +83,10 @@ fn sample(name: &str, times: &Published) -> Value {
     })
 }
 
-/// Of which the numbers are.
+/// The reporting interval of metrics.
 const INTERVAL: Nanos = Nanos(10_000_000_000);
 
-/// The same for each interval, until the client hangs up.
+/// Sends the metrics once per interval until the client disconnects.
 pub fn stream(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     metrics(asked, scene, state, reply)?;
     reply.body.push(b'\n');

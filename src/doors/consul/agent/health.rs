@@ -1,4 +1,4 @@
-//! `/v1/agent/health/service/`: how the services of the host that asks are, as a status that a load balancer understands.
+//! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status for load balancers.
 
 use quorate_realms::catalog::records::{Check, Service};
 use quorate_realms::catalog::{HOST, State};
@@ -11,7 +11,7 @@ use super::super::rights::{Access, On};
 use super::super::{Scene, health};
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
-/// From the best to the worst.
+/// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Passing,
@@ -41,7 +41,7 @@ impl Health {
     }
 }
 
-/// Its own checks, and those of its node.
+/// The checks of a service and its node, except `serfHealth`.
 fn checks_of<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     health::of_instance(state, node, service).filter(|check| check.id != HOST)
 }
@@ -54,7 +54,7 @@ fn wants_text(asked: &Asked) -> bool {
     asked.accepts_text || asked.param("format").is_some_and(|format| format == "text")
 }
 
-/// `status` in place of the body, if that is what its client wants.
+/// Sets the status code and reason. If the client wants plain text, `status` replaces the body.
 fn tell(asked: &Asked, reply: &mut Reply, code: u16, status: String) {
     reply.status = code;
     if wants_text(asked) {
@@ -85,7 +85,7 @@ pub fn by_id(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply)
     Ok(())
 }
 
-/// The status of the worst.
+/// Reports the worst status among the host's instances of the service.
 pub fn by_name(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let host = scene.agent(asked, state)?;
     let name = String::from_utf8_lossy(asked.key());
@@ -113,7 +113,7 @@ fn put(out: &mut Vec<u8>, state: &State, node: &str, service: &Service<'_>) {
     object.end();
 }
 
-/// What this one request shows of a check's definition, whatever it is.
+/// This endpoint always shows an empty definition.
 const DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
 
 fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {

@@ -1,4 +1,4 @@
-//! `/v1/agent/`: what Consul's agent answers on the host that asks. Here every server is the agent of all hosts: see `Host`.
+//! `/v1/agent/`: the endpoints of a host's local agent. Every server acts as the agent of all hosts: see `Host`.
 
 pub mod checks;
 pub mod facts;
@@ -22,7 +22,7 @@ use super::request::Asked;
 use super::rights::{Guard, On};
 use super::{DATACENTER, Scene, VERSION, rows};
 
-/// How a member is, in Serf's numbers.
+/// Serf's member status codes.
 const ALIVE: u64 = 1;
 const LEAVING: u64 = 2;
 const LEFT: u64 = 3;
@@ -32,7 +32,7 @@ fn unfit(why: String) -> Refused {
     Refused::new(400, format!("Request decode failed: {why}"))
 }
 
-/// The servers, and nobody else.
+/// Lists the servers. Client hosts are not members.
 pub fn members(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let is_wan = asked.param("wan").is_some_and(|wan| !wan.is_empty());
     let all = scene.standing.members.iter().filter(|member| {
@@ -45,7 +45,7 @@ pub fn members(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
     rows::retain(asked, rows::MEMBER, reply)
 }
 
-/// `is_wan`: by its name among all datacenters.
+/// With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, scene: &Scene<'_>, member: &Member, state: &State, is_wan: bool) {
     let id = host::id_of(scene.standing.cluster, member.node);
     let (usual, (address, port)) = (host::usual_name(member.node), host::place(&member.address));
@@ -112,7 +112,7 @@ pub fn myself(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply
     config.text("Version", VERSION);
     config.text("BuildDate", "1970-01-01T00:00:01Z");
     config.end();
-    object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` stops where that is not said.
+    object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
     let address = node.address.to_string();
     let me = scene.standing.members.iter().find(|member| member.node == scene.standing.me);
@@ -134,7 +134,7 @@ pub fn myself(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply
     Ok(())
 }
 
-/// A host that is no server, as the member that Consul's own agent there would be.
+/// Writes a client's host as the member that a Consul agent on it would be.
 fn put_guest(out: &mut Vec<u8>, node: &Node<'_>, address: &str) {
     let mut object = Object::begin(out);
     object.text("Name", node.name);
@@ -160,12 +160,12 @@ pub fn version(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stoppe
     Ok(())
 }
 
-/// There is nothing that a running server reads anew.
+/// Does nothing, because the server has no configuration to reload.
 pub fn reload(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// Servers are members by the cluster's own word, so that joining one is either done or not to be done here.
+/// Succeeds if the address already belongs to a member. This endpoint cannot add members.
 pub fn join(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     let text = String::from_utf8_lossy(asked.key());
     let (wanted, _) = host::place(&text);
@@ -179,8 +179,8 @@ pub fn join(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stopp
     Err(Refused::new(500, text).into())
 }
 
-/// As if it had got the signal TERM, but that others hear of it first: see `Keeper`. Without access control only clients on its
-/// own host may end it.
+/// Stops the server like SIGTERM, after the `Keeper` has recorded the departure. Without ACLs, only clients on the server's own
+/// host may do this.
 pub fn leave(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     if scene.config.guard == Guard::Off && !scene.is_here(asked.from()) {
         let text = "Permission denied: without access control this server is ended from its own host only";
@@ -193,7 +193,7 @@ pub fn leave(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stop
     Ok(())
 }
 
-/// Takes out a node that does not answer, with all that it has. One that does would only come back.
+/// Removes an unreachable node with its services and checks. A reachable node is kept, since it would register again.
 pub fn force_leave(
     asked: &Asked,
     scene: &Scene<'_>,
@@ -217,13 +217,13 @@ pub fn force_leave(
     if answers {
         return Err(Stopped::json(""));
     }
-    // Who may do this needs no right on the node.
+    // `operator:write` is sufficient, so skip the realm's check for `node:write`.
     *ops = Ops::new(ops.fresh, None);
     ops.push(&Op::Node(Verb::Delete, Node { name: node.name, ..Node::default() }));
     Ok(say_nothing)
 }
 
-/// Tokens mean nothing while nothing asks for them.
+/// Agent tokens are not used. Responds like a Consul agent with ACLs disabled.
 pub fn token(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
     Err(Refused::new(401, "ACL support disabled").into())
 }

@@ -1,4 +1,4 @@
-//! `/v1/agent/monitor`: the server's log as it is written, until its reader hangs up.
+//! `/v1/agent/monitor`: streams the server's log until the client disconnects.
 
 use quorate_base::Nanos;
 use quorate_observe::lines::{self, Line};
@@ -10,9 +10,9 @@ use super::super::json::Object;
 use super::super::reply::{Refused, Reply, Stopped};
 use super::super::request::Asked;
 
-/// Between two looks at the log.
+/// The interval at which the log is polled.
 pub const PAUSE: Nanos = Nanos(200_000_000);
-/// A reader who has so much unread misses what comes next.
+/// New lines are dropped while the client has this many unread bytes.
 const UNREAD_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub fn begin(asked: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped>
 }
 
 impl Monitor {
-    /// Appends what has come since, as a chunk of the response.
+    /// Appends the lines logged since the last call, as one chunk.
     pub fn go_on(&mut self, unread: usize, out: &mut Vec<u8>) {
         let (next, all) = lines::since(self.next);
         self.next = next;

@@ -1,4 +1,4 @@
-//! Services of the host that asks.
+//! `/v1/agent/service/`: the services of the client's host.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,7 @@ use super::unfit;
 
 pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
     let mut object = decode(&asked.body)?;
-    // An agent has empty metadata where the catalog has none.
+    // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
     if shapes::get(&object, "Meta").is_null() {
         object.insert("Meta".into(), Map::new().into());
     }
@@ -77,7 +77,7 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) 
     Ok(say_nothing)
 }
 
-/// The sidecar's definition is meant for an agent and may have a token in it, so the catalog never gets it.
+/// Removes the sidecar's definition. It may contain a token, so it must not reach the catalog.
 fn drop_sidecar(service: &mut Map<String, Value>) {
     for (name, value) in service.iter_mut() {
         if let Some(connect) = value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect")) {
@@ -86,7 +86,7 @@ fn drop_sidecar(service: &mut Map<String, Value>) {
     }
 }
 
-/// Adds what an agent adds to a service. `Err`: what is wrong with it.
+/// Validates a service and adds the tagged addresses that a Consul agent would add.
 fn complete(service: &mut Map<String, Value>) -> Result<(), String> {
     drop_sidecar(service);
     if let Some(weights) = shapes::get(service, "Weights").as_object() {
@@ -136,7 +136,7 @@ fn meta_fault(meta: &Map<String, Value>) -> Option<String> {
     })
 }
 
-/// The one that is asked for. The servers' own is theirs.
+/// Finds the service that the path names. The `consul` service is reserved for the servers.
 fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Service<'a>, Refused> {
     let id = String::from_utf8_lossy(asked.key());
     let found = state.service(&host.name, &id).filter(|service| service.id != SERVERS);
@@ -155,7 +155,7 @@ pub fn deregister(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops
     Ok(say_nothing)
 }
 
-/// What a check is called that says that somebody works on its service, or on its node.
+/// The ids of the checks that mark a service or a node as under maintenance.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
@@ -168,7 +168,7 @@ fn is_enabled(asked: &Asked) -> Result<bool, Refused> {
     }
 }
 
-/// Such a check comes or goes; its reason stays the first one.
+/// Adds or removes a maintenance check. Enabling it again keeps the first reason.
 fn maintain(asked: &Asked, host: &Host, state: &State, service: &str, ops: &mut Ops) -> Result<(), Stopped> {
     let (what, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),
@@ -227,7 +227,7 @@ pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
     rows::retain(asked, rows::SERVICE, reply)
 }
 
-/// With `hash` it waits until there is something else to tell.
+/// Returns one service. With `?hash`, blocks until the service's content hash differs.
 pub fn show(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
     let host = scene.agent(asked, state)?;
     let id = String::from_utf8_lossy(asked.key());
@@ -248,7 +248,7 @@ pub fn show(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
     Ok(())
 }
 
-/// As an agent shows it: without what only the catalog has. `hash`: of its content, if that is asked for.
+/// Writes a service in the agent's format, without the catalog's fields. A nonempty `hash` becomes `ContentHash`.
 pub fn put(out: &mut Vec<u8>, service: &Service<'_>, hash: &str) {
     let mut object = Object::begin(out);
     object.text("ID", service.id);

@@ -1,4 +1,4 @@
-//! Records of a snapshot as operations that make the same state. What there is no place for is counted.
+//! Converts a snapshot's records into catalog operations. Unsupported records are counted and skipped.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use crate::shapes;
 
 pub struct Back {
     ops: Ops,
-    /// What servers here are called. A node of that name becomes theirs.
+    /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
     servers: Vec<String>,
-    /// They are in the catalog, and say what there is to say of them.
+    /// The servers are already in the catalog, so their own records take precedence.
     are_there: bool,
-    /// Whether sessions come back, and keys with their holders.
+    /// Whether to restore sessions and their locks.
     with_sessions: bool,
-    /// The highest index that anything in the snapshot has.
+    /// The highest index in the snapshot.
     pub last_index: u64,
     pub taken: BTreeMap<&'static str, u64>,
     pub left_out: BTreeMap<&'static str, u64>,
@@ -52,7 +52,7 @@ impl Back {
         }
     }
 
-    /// Operations that were gathered, if they are at least so many bytes.
+    /// Takes the buffered operations if they amount to at least `least` bytes.
     pub fn chunk(&mut self, least: usize) -> Option<Vec<u8>> {
         let has_some = !self.ops.payload.is_empty() && self.ops.payload.len() >= least;
         has_some.then(|| std::mem::take(&mut self.ops.payload))
@@ -80,7 +80,7 @@ impl Back {
             23 => "roles",
             25 => "binding rules",
             27 => "auth methods",
-            29..=31 => return, // What Consul's servers have noted for themselves.
+            29..=31 => return, // Internal bookkeeping of Consul's servers.
             32 | 33 => "virtual addresses of the mesh",
             35..=40 => "peers",
             _ => "others",
@@ -111,7 +111,7 @@ impl Back {
         let session = holder.filter(|_| self.with_sessions);
         let (flags, lock) = (number("Flags"), number("LockIndex"));
         self.at(number("CreateIndex"), number("ModifyIndex"));
-        // Whoever gets the lock counts once more.
+        // Acquiring the lock increments `LockIndex` again.
         let lock = lock - u64::from(session.is_some() && lock > 0);
         let entry = Entry { flags, lock, session, value: value.get("Value").raw(), ..Entry::default() };
         let verb = if session.is_some() { Verb::Lock } else { Verb::Set };
@@ -152,7 +152,7 @@ impl Back {
         }
     }
 
-    /// A node, or one with a service or a check of its own: then the node has come before.
+    /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
     fn take_registration(&mut self, mut value: Json) -> bool {
         let is_server = self.servers.iter().any(|name| name.eq_ignore_ascii_case(text(&value, "Node")));
         let has = |name: &str| value[name].is_object();
@@ -178,7 +178,7 @@ impl Back {
             return false;
         }
         let Some(object) = value.as_object_mut() else { return false };
-        // What is no part of a mesh has settings for it all the same, and shows none.
+        // Snapshots hold mesh settings even for plain services, but the API does not show them.
         if let Some(service) = object.get_mut("Service").and_then(Json::as_object_mut) {
             let is_native = service.get("Connect").is_some_and(|connect| connect["Native"] == true);
             let is_plain = shapes::text(service, "Kind") == Ok("") && !is_native;
@@ -186,13 +186,13 @@ impl Back {
         }
         object.insert("SkipNodeUpdate".into(), (!part.is_empty()).into());
         if is_server {
-            object.remove("ID"); // It has another one here.
+            object.remove("ID"); // The server has a different id in this cluster.
         }
         self.at(create, modify);
         put_registration(std::mem::take::<Map<_, _>>(object), false, &mut self.ops).is_ok()
     }
 
-    /// A server that was there is no more: its node loses its id, and so becomes that of a server here that has its name.
+    /// Clears the id of a former server's node, so that a new server with the same name can take it over.
     fn free_name(&mut self, mut value: Json) {
         let Some(object) = value.as_object_mut() else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));

@@ -17,30 +17,30 @@ use crate::ops::Ops;
 use crate::policies::compile;
 use crate::{sessions, shapes};
 
-/// From the year 1, by which Go counts, to 1970.
+/// The seconds from Go's epoch, the year 1, to 1970.
 const EPOCH: u64 = 62_135_596_800;
 
-/// By `Kind`.
+/// Consul's record types, indexed by `Kind`.
 const KINDS: [u8; 3] = [19, 23, 17];
 
 pub fn kind(record: u8) -> Option<Kind> {
     [Kind::Policy, Kind::Role, Kind::Token].into_iter().find(|kind| KINDS[*kind as usize] == record)
 }
 
-/// A moment as Go writes it: a version, seconds, nanoseconds, and UTC.
+/// Encodes a time in Go's binary format: version, seconds, nanoseconds and the marker for UTC.
 fn moment(ms: u64) -> Vec<u8> {
     let (seconds, nanos) = (EPOCH + ms / 1000, (ms % 1000 * 1_000_000) as u32);
     [&[1][..], &seconds.to_be_bytes(), &nanos.to_be_bytes(), &[0xff, 0xff]].concat()
 }
 
-/// In milliseconds.
+/// Decodes a time in Go's binary format to Unix milliseconds.
 fn read_moment(bytes: &[u8]) -> Option<u64> {
     let (seconds, rest) = bytes.get(1..)?.split_first_chunk()?;
     let nanos = u32::from_be_bytes(*rest.first_chunk()?);
     Some(u64::from_be_bytes(*seconds).checked_sub(EPOCH)? * 1000 + u64::from(nanos) / 1_000_000)
 }
 
-/// `place`: a byte for its kind, and its id.
+/// Writes a policy, role or token. `place` is its table key: a byte for the kind, then the id.
 pub fn put(out: &mut Vec<u8>, state: &State, place: &[u8], grant: &Grant<'_>) {
     let Some((kind, id)) = place.split_first() else { return };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
@@ -61,7 +61,7 @@ pub fn put(out: &mut Vec<u8>, state: &State, place: &[u8], grant: &Grant<'_>) {
     }
 }
 
-/// `None`: it makes no sense here.
+/// Appends the operations that restore a policy, role or token. Returns `None` if the record is invalid.
 pub fn take(kind: Kind, value: &Value<'_>, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;

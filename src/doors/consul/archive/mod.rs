@@ -1,13 +1,14 @@
-//! Snapshots in Consul's format, so that either system takes the other's: a gzipped archive of `meta.json`, `state.bin` and
-//! the sums of both. `state.bin` is a head, then records: a byte that says their kind, and a map in MessagePack.
+//! Snapshots in Consul's format, so that each system can restore the other's. A snapshot is a gzipped tar archive of `meta.json`,
+//! `state.bin` and their checksums. `state.bin` holds a header and then records, each a type byte and a MessagePack map.
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
-//! | `save` | the catalog as such an archive, a part at a time |
-//! | `read` | an archive as it comes: records, and whether all of it is sound |
-//! | `grants` | policies, roles and tokens in it |
-//! | `back` | records as operations that make the same state |
-//! | `restore` | `PUT /v1/snapshot` |
+//! | `format` | record types and field access |
+//! | `save` | writes the catalog as an archive, one part in each turn |
+//! | `read` | parses and verifies an archive as it arrives |
+//! | `grants` | encodes and decodes policies, roles and tokens |
+//! | `import` | converts records into catalog operations |
+//! | `restore` | tracks an upload to `PUT /v1/snapshot` |
 
 mod back;
 mod grants;
@@ -20,7 +21,7 @@ pub use read::Reader;
 pub use restore::Restore;
 pub use save::{Saving, save};
 
-// Kinds of records.
+// Consul's record types.
 const REGISTRATION: u8 = 0;
 const KEY: u8 = 2;
 const SESSION: u8 = 3;

@@ -1,4 +1,4 @@
-//! An archive as it comes, in parts of any length. Its records are handed on at once; whether it is sound is known at its end.
+//! Parses an archive incrementally. Records are converted at once, but the checksums can be verified only at the end.
 
 use std::io::Write;
 
@@ -9,24 +9,24 @@ use ring::digest::{Context, SHA256};
 
 use super::back::Back;
 
-/// Unpacked at a time: a few bytes can stand for a thousand times as many.
+/// The number of bytes decompressed at a time. They can expand a thousandfold.
 const STEP: usize = 4 << 10;
 const RECORD_MAX: usize = 16 << 20;
-/// Of the files beside the state.
+/// The maximum size of files other than `state.bin`.
 const FILE_MAX: u64 = 1 << 20;
 
 pub struct Reader {
     unzip: GzDecoder<Vec<u8>>,
-    /// Unpacked, and not looked at yet.
+    /// Decompressed bytes that have not been parsed yet.
     text: Vec<u8>,
-    /// The file that it belongs to: its name, what is left of it, and what fills its last block.
+    /// The current file: its name, remaining bytes and padding.
     file: Option<(String, u64, usize)>,
     has_ended: bool,
     sum: Context,
-    /// Sums as they are, and as the archive says.
+    /// The computed checksum of each file. `listed` holds the archive's `SHA256SUMS`.
     sums: Vec<(String, String)>,
     listed: Vec<u8>,
-    /// Of the state, what is less than a record; it is looked at again when there are so many bytes.
+    /// An incomplete record. Parsing is retried when it has grown to `enough` bytes.
     record: Vec<u8>,
     enough: usize,
     has_begun: bool,
@@ -124,7 +124,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Of the file under way.
+    /// Whether the current file has been read completely.
     fn is_all(&self) -> bool {
         matches!(self.file, Some((_, 0, _)))
     }
@@ -134,7 +134,7 @@ impl Reader {
         let mut rest = &record[..];
         loop {
             let mut next = rest;
-            // In front of the first there is no kind, but the index of all of them.
+            // The first value is the header with the last index. It has no type byte.
             let kind = if self.has_begun { next.split_off_first().copied() } else { Some(u8::MAX) };
             let Some(kind) = kind else { break };
             let value = Value::take(&mut next).map_err(|why| format!("failed to decode a record: {why}"))?;
@@ -148,12 +148,12 @@ impl Reader {
         if rest.len() > RECORD_MAX {
             return Err("failed to read snapshot file: a record is too long".into());
         }
-        // A long one that comes in many parts is read a few times, not once for each.
+        // Doubling the threshold keeps the cost linear for a long record that arrives in many parts.
         (self.record, self.enough) = (rest.to_vec(), 2 * rest.len());
         Ok(())
     }
 
-    /// All has come: is it what was written?
+    /// Verifies the checksums after the last byte has arrived.
     pub fn check(&mut self) -> Result<(), String> {
         self.unzip.try_finish().map_err(|why| format!("failed to decompress snapshot: {why}"))?;
         self.text.append(self.unzip.get_mut());

@@ -1,5 +1,5 @@
-//! `PUT /v1/snapshot`: takes an archive while it comes, hands its records on to the log in slices, and has them take the place
-//! of all that there is once the archive has proven sound.
+//! `PUT /v1/snapshot`: reads an archive as it arrives and stages its records through the log in slices. Once the archive is
+//! verified, the staged records replace the catalog.
 
 use quorate_door::{Cx, Outcome, Stop};
 use quorate_realms::catalog::State;
@@ -18,33 +18,33 @@ use crate::request::Asked;
 use crate::session::{Coming, Doing, LOST, PATIENCE, Session};
 use crate::{Consul, Scene, write};
 
-/// Operations of one command.
+/// The bytes of operations in one command.
 const SLICE: usize = 128 << 10;
-/// Bytes of the archive between two looks at what they gave.
+/// The bytes of input read before checking for a full slice.
 const STEP: usize = 16 << 10;
 const CHUNK_MAX: usize = 4 << 20;
-/// So much must come while `PATIENCE` lasts.
+/// An upload must deliver this many bytes in every `READ_TIMEOUT`.
 const LEAST: usize = 64 << 10;
 
 pub struct Restore {
     asked: Box<Asked>,
     reader: Reader,
-    /// What is left of the body; `None`: it comes in chunks.
+    /// The remaining bytes of the body. `None` if it is chunked.
     left: Option<u64>,
     closes: bool,
     is_whole: bool,
     who: u64,
     nth: u64,
     is_last: bool,
-    /// Bytes that were taken; those that have come; and how many it was when somebody looked. `None`: nobody will look.
+    /// The bytes consumed so far.
     taken: usize,
     come: usize,
     looked: Option<usize>,
 }
 
-/// What is to be done next.
+/// The next step of a restore.
 enum Next {
-    /// More of it must come.
+    /// Wait for more input.
     Bytes,
     Stage(Vec<u8>),
     Replace,
@@ -74,7 +74,7 @@ impl Restore {
         }
     }
 
-    /// Under which number the catalog keeps what has come. `None`: there is nothing yet.
+    /// The id under which the catalog holds the staged records. `None` before the first slice.
     pub fn staged(&self) -> Option<u64> {
         (self.nth > 0).then_some(self.who)
     }
@@ -145,7 +145,7 @@ impl Session {
                 return Some(Stop::Frame(rest.len() + 1));
             }
             Ok(Next::Stage(ops)) => ask(STAGE, &|out| put_stage(out, who, nth, &ops)),
-            // An empty archive replaces nothing.
+            // Do not replace the catalog with an empty archive.
             Ok(Next::Replace) if nth == 0 => {
                 self.closes = restore.closes;
                 self.refuse(cx, &Refused::new(500, "the snapshot has no records"));
@@ -157,7 +157,7 @@ impl Session {
                 ask(RESTORE, &|out| [who, last].iter().for_each(|number| out.put_number(*number)))
             }
             Err(why) => {
-                self.closes = true; // Nobody reads what is left of it.
+                self.closes = true; // The rest of the body will not be read.
                 self.give_up(cx, &restore, Refused::new(500, why));
                 return Some(Stop::Session);
             }
@@ -171,7 +171,7 @@ impl Session {
         stop
     }
 
-    /// Says why, and has the catalog forget what has come.
+    /// Responds with an error and discards the staged records.
     fn give_up(&mut self, cx: &mut Cx<'_>, restore: &Restore, why: Refused) {
         if let Some(who) = restore.staged() {
             cx.write(&write(STAGE), 0, |out| put_stage(out, who, GIVEN_UP, &[]));

@@ -1,5 +1,5 @@
-//! `GET /v1/snapshot`: the catalog at one moment. An archive says in front how long its files are, so all records are gone
-//! through twice: measured first, then written.
+//! `GET /v1/snapshot`: writes a consistent copy of the catalog. A tar header precedes its file and holds the file's size, so this
+//! takes two passes: one to measure and one to write.
 
 use std::ops::Bound;
 
@@ -22,11 +22,11 @@ use crate::reply::{Reply, Stopped};
 use crate::request::Asked;
 use crate::shapes::nanos;
 
-/// What a turn writes.
+/// The limits of one turn.
 const RECORDS: usize = 250;
 const BYTES: usize = 64 << 10;
 
-/// In the order in which Consul takes them back: what others are bound to comes first.
+/// The tables in the order in which Consul restores them: records precede those that refer to them.
 const PLACES: &[Place] = &[
     Place::Nodes,
     Place::Services,
@@ -38,7 +38,7 @@ const PLACES: &[Place] = &[
     Place::Grants,
 ];
 
-/// Consul's names of what changes when.
+/// The names in Consul's index table, with the matching topics.
 const INDEXES: &[(&str, Topic)] = &[
     ("nodes", Topic::Nodes),
     ("services", Topic::Services),
@@ -50,9 +50,9 @@ const INDEXES: &[(&str, Topic)] = &[
     ("prepared-queries", Topic::Queries),
 ];
 
-/// An archive being written.
+/// The position in a snapshot archive that is written over several turns.
 pub struct Saving {
-    /// The table that comes next, and where in it.
+    /// The current table. `next` is the next key in it.
     table: usize,
     next: Vec<u8>,
     is_measured: bool,
@@ -95,7 +95,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 impl Saving {
-    /// The next part. Nothing is written before all is measured. True: that was the last.
+    /// Does one turn's work. The first pass produces no output. Returns true after the last part.
     fn step(&mut self, scene: &Scene<'_>, state: &State, out: &mut Vec<u8>) -> bool {
         let mut part = Vec::new();
         let is_first = self.table == 0 && self.next.is_empty();
@@ -128,7 +128,7 @@ impl Saving {
         is_last
     }
 
-    /// The file in front, and the head of the one that holds the state.
+    /// Writes `meta.json` and the tar header of `state.bin`.
     fn put_meta(&mut self, scene: &Scene<'_>, state: &State, out: &mut Vec<u8>) {
         let standing = scene.standing;
         let server = |member: &quorate_realms::Member| {
@@ -187,14 +187,14 @@ fn put_file(out: &mut Vec<u8>, name: &str, text: &[u8]) {
     out.resize(out.len() + tar::padding(text.len() as u64), 0);
 }
 
-/// What a function writes for clients, as a value.
+/// Parses the JSON that `write` produces.
 fn shown(write: impl FnOnce(&mut Vec<u8>)) -> Value {
     let mut out = Vec::new();
     write(&mut out);
     serde_json::from_slice(&out).unwrap_or_default()
 }
 
-/// The node of a record, as it is registered.
+/// The node's fields in a registration record.
 fn registration(node: &Node<'_>) -> Value {
     let mut fields = shown(|out| put_node(out, node));
     fields["NodeMeta"] = fields["Meta"].take();
@@ -253,7 +253,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, place: Place, key: &[u8], record
     put_json(out, &value);
 }
 
-/// Keys and values are any bytes.
+/// Writes an entry directly, because keys and values may hold bytes that JSON cannot.
 fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     out.push(KEY);
     put_map(out, 7);
@@ -264,7 +264,7 @@ fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     ] {
         put_raw(out, name);
         match bytes {
-            [] => out.push(0xc0), // Nothing at all.
+            [] => out.push(0xc0), // MessagePack's nil.
             bytes => put_raw(out, bytes),
         }
     }

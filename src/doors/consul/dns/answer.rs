@@ -1,5 +1,5 @@
-//! Which records tell what was found, and which stand beside them: as Consul has it, even where the DNS would have it otherwise. A
-//! service asked for its texts gives its addresses.
+//! Chooses the records of a response. This follows Consul even where it departs from the DNS standards: for example, a TXT query
+//! for a service returns addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,10 +13,10 @@ use super::message::{Owner, Response, put_name};
 use super::{Asked, Config, Found, Host, Instance, Question};
 
 const SERVERS_MAX: usize = 3;
-/// Of a string in a record of texts.
+/// The maximum length of one string in a TXT record.
 const TEXT_MAX: usize = 255;
 
-/// `serial`: seconds, which zones count by.
+/// Builds the response. `serial` is the zone's serial number, the Unix time in seconds.
 pub fn answer(question: &Question, found: &Found<'_>, config: &Config, serial: u32) -> Vec<u8> {
     let mut response = Response::begin(question);
     let (code, is_ours) = match (&question.asked, found) {
@@ -28,7 +28,7 @@ pub fn answer(question: &Question, found: &Found<'_>, config: &Config, serial: u
     response.finish(code, is_ours, config)
 }
 
-/// No answer, but that there is one by TCP: as long as the question.
+/// An empty, truncated response that makes the client retry over TCP. It is no longer than the query.
 pub fn by_tcp(question: &Question) -> Vec<u8> {
     let config = Config { tells_truncation: true, ..Config::default() };
     let mut response = Response::begin(question);
@@ -36,14 +36,14 @@ pub fn by_tcp(question: &Question) -> Vec<u8> {
     response.finish(Rcode::NOERROR, true, &config)
 }
 
-/// A host's name in place of an address.
+/// A host name that is returned as a CNAME in place of an address.
 #[derive(Clone, Debug)]
 pub struct Alias {
     pub name: Name<Vec<u8>>,
     pub ttl: u32,
 }
 
-/// What the answer to this has instead of addresses.
+/// Returns the CNAME target if the result has a host name but no suitable address.
 pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<Alias> {
     let rtype = question.rtype;
     match found {
@@ -60,7 +60,7 @@ pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<
     }
 }
 
-/// The answer with the addresses that another server has told of the alias, if it has.
+/// Builds a response from the CNAME and any records that a recursor returned for its target.
 pub fn followed(question: &Question, alias: &Alias, told: &[u8], config: &Config) -> Vec<u8> {
     let mut response = Response::begin(question);
     put_alias(&mut response, alias);
@@ -169,7 +169,7 @@ fn put_soa(response: &mut Response<'_>, section: Section, config: &Config, seria
         let data = |out: &mut Vec<u8>| {
             put_name(out, &format!("ns.{domain}"))?;
             put_name(out, &format!("hostmaster.{domain}"))?;
-            // When to ask again, when to try again, when to give up, and how long nothing holds.
+            // Serial, refresh, retry, expire, and the TTL of negative answers.
             let spans = [serial, 3600, 600, 86400, 0];
             spans.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             Some(())
@@ -206,7 +206,7 @@ fn put_alias(response: &mut Response<'_>, alias: &Alias) {
     });
 }
 
-/// Where a service is, without its port.
+/// Adds the distinct addresses of the instances.
 fn put_addresses(response: &mut Response<'_>, rtype: Rtype, all: &[&Instance], ttl: u32) {
     let mut told = BTreeSet::new();
     for ip in all.iter().filter_map(|instance| instance.ip).filter(|ip| is_told(*ip, rtype)) {
@@ -216,7 +216,7 @@ fn put_addresses(response: &mut Response<'_>, rtype: Rtype, all: &[&Instance], t
     }
 }
 
-/// Where a service is, port included, and the addresses behind the name that this gives.
+/// Adds an instance's SRV record and the additional records of its target. Returns false if the response is full.
 fn put_server(response: &mut Response<'_>, instance: &Instance, ttl: u32, config: &Config) -> bool {
     let Instance { host, address, ip, port, weight, .. } = instance;
     let Config { domain, datacenter, .. } = config;
@@ -250,7 +250,7 @@ fn put_node(response: &mut Response<'_>, rtype: Rtype, host: &Host, ttl: u32) {
     }
 }
 
-/// A node's metadata, `key=value` each; of those made for it, the value alone.
+/// Adds a node's metadata as `key=value` TXT records. Keys that start with `rfc1035-` yield only the value.
 fn put_texts(
     response: &mut Response<'_>,
     section: Section,
@@ -276,7 +276,7 @@ pub fn wants_addresses(rtype: Rtype) -> bool {
     matches!(rtype, Rtype::A | Rtype::AAAA | Rtype::ANY)
 }
 
-/// Of a service.
+/// Whether a service's address belongs in the response to a query of this type.
 fn is_told(address: IpAddr, rtype: Rtype) -> bool {
     fits(address, rtype) || matches!(rtype, Rtype::ANY | Rtype::TXT)
 }
@@ -286,7 +286,7 @@ fn fits(address: IpAddr, rtype: Rtype) -> bool {
 }
 
 impl Instance {
-    /// Its own address, or its host's.
+    /// The instance's address, or else its node's.
     pub fn place(&self) -> &str {
         if self.address.is_empty() { &self.host.address } else { &self.address }
     }

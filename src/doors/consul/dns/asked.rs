@@ -1,4 +1,4 @@
-//! Names: `TAG.NAME.service.DC.consul`, `_NAME._TAG.service.consul`, `NAME.node.consul`, and the others.
+//! Parses names such as `TAG.NAME.service.DC.consul`, `_NAME._TAG.service.consul` and `NAME.node.consul`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +13,7 @@ pub fn asked(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Asked {
         .iter_labels()
         .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
         .collect();
-    let labels = &labels[..labels.len() - 1]; // The last is the root's.
+    let labels = &labels[..labels.len() - 1]; // Drop the root label.
     if let Some(address) = reversed(labels) {
         return Asked::Owner(address);
     }
@@ -31,12 +31,12 @@ pub fn asked(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Asked {
     }
 }
 
-/// `None`: no such kind of name.
+/// Parses the labels before the domain. Returns `None` if they have no supported form.
 fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
     const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
     let is_bare = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
     let at = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_bare(label))?;
-    // `_NAME._TAG` alone is a service's in questions that only services answer.
+    // SRV queries may omit `.service` after `_NAME._TAG`.
     let (before, kind) =
         if is_bare(&labels[at]) { (&labels[..=at], "service") } else { (&labels[..at], &*labels[at]) };
     let after = &labels[at + 1..];
@@ -48,7 +48,7 @@ fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
         _ => return None,
     }
     let last = before.last()?;
-    // RFC 2782's form. The protocol, where it is one that all have, says nothing of tags.
+    // The form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
     let underscored = match before {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,
@@ -69,7 +69,7 @@ fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
     })
 }
 
-/// As services with an address of their own are named in SRV records.
+/// Parses `HEX.addr`, the SRV target of an instance that has its own address.
 fn address(labels: &[String]) -> Option<IpAddr> {
     let [digits] = labels else { return None };
     match digits.len() {
@@ -79,7 +79,7 @@ fn address(labels: &[String]) -> Option<IpAddr> {
     }
 }
 
-/// `7.0.0.10.in-addr.arpa`, or the same of IPv6 digit by digit.
+/// Parses a reverse lookup: `7.0.0.10.in-addr.arpa`, or its equivalent under `ip6.arpa`.
 fn reversed(labels: &[String]) -> Option<IpAddr> {
     let (digits, kind) = labels.split_last_chunk::<2>()?;
     match (&*kind[0], &*kind[1], digits.len()) {

@@ -1,4 +1,4 @@
-//! Questions on their way. All datagrams that have come since the last look at the catalog are answered by one more.
+//! Handles DNS queries on one lane. One read of the catalog serves all datagrams that have arrived since the previous read.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,18 +16,18 @@ use super::rate::Rate;
 use super::recursors::{Recursors, To, Waiting};
 use super::{Asked, Config, Found, LISTENER, Question, Session, Unread, asked};
 
-/// Datagrams that wait for the catalog. More are dropped: their senders ask again.
+/// The maximum number of datagrams waiting for the catalog. Further ones are dropped, and their clients retry.
 const WAITING_MAX: usize = 4096;
 
-/// What one edge lane has of Consul's DNS.
+/// The DNS door on one edge lane.
 pub struct Dns {
     config: Arc<Config>,
     chance: Rng,
     wall_ms: fn() -> u64,
     waiting: VecDeque<(Ends, Question)>,
-    /// The catalog was asked for on their behalf.
+    /// A read of the catalog is in flight for the waiting datagrams.
     asks: bool,
-    /// It, until all of them have their answers.
+    /// The result of that read, kept until all of them are answered.
     state: Option<Arc<State>>,
     finder: Finder,
     recursors: Recursors,
@@ -59,7 +59,7 @@ impl Dns {
         &self.config
     }
 
-    /// The answer. `None`: it comes later, from another server.
+    /// Returns the response, or `None` if the query was forwarded to a recursor.
     pub fn reply(
         &mut self,
         cx: &mut Cx<'_>,
@@ -79,7 +79,7 @@ impl Dns {
         let is_foreign =
             matches!((&question.asked, &found), (Asked::Foreign | Asked::Owner(_), Found::Nothing));
         let alias = alias(&question, &found, config).filter(|alias| {
-            // Who asks others for a name of ours would be asked the same in turn.
+            // Never forward a name in our own domain: the recursor could send the query back here.
             wants_addresses(question.rtype)
                 && asked::asked(&alias.name, question.rtype, config) == Asked::Foreign
         });
@@ -95,7 +95,7 @@ impl Dns {
         ((self.wall_ms)() / 1000) as u32
     }
 
-    /// No other server knows.
+    /// The response when no recursor has answered.
     fn failure(&self, mut waiting: Box<Waiting>) -> Vec<u8> {
         if let Some(alias) = &waiting.alias {
             return followed(&waiting.question, alias, &[], &self.config);
@@ -111,7 +111,7 @@ impl Dns {
         }
     }
 
-    /// As many of those who wait as the turn has time for.
+    /// Answers as many waiting datagrams as the turn has time for.
     fn tell(&mut self, crowd: &mut impl Crowd<Session>) {
         while let Some(state) = self.state.clone()
             && let Some((from, question)) = self.waiting.pop_front()
@@ -160,7 +160,7 @@ impl Dns {
         }
     }
 
-    /// The server that was asked does not know, or does not answer.
+    /// Tries the next recursor after an error or a timeout.
     fn ask_next(&mut self, waiting: Box<Waiting>, crowd: &mut impl Crowd<Session>) {
         let mut failed = None;
         crowd.speak(|cx| {
@@ -221,7 +221,7 @@ impl Door for Dns {
         self.asks = false;
         match answer {
             Answer::Catalog(state) => self.state = Some(state.clone()),
-            _ => self.waiting.clear(), // They ask again.
+            _ => self.waiting.clear(), // The clients will retry.
         }
         self.tell(crowd);
     }

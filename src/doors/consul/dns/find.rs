@@ -1,4 +1,4 @@
-//! What the catalog has of a name.
+//! Looks up DNS names in the catalog and caches the results.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,19 @@ use crate::health::of_instance;
 use crate::queries::Prepared;
 use crate::records::fields;
 
-/// Names whose instances are kept ready.
+/// The maximum number of cached names.
 const NAMES_MAX: usize = 1000;
-/// What was gathered is told for so long per record, even if it has changed: however large a service is and however often it
-/// changes, to gather it anew takes a small part of the time.
+/// A result stays cached for this many nanoseconds per record, even if the catalog changes. This bounds the share of time spent
+/// on rebuilding it, however large or volatile the service is.
 const HOLDS: u64 = 50_000;
 
-/// What was found lately.
+/// The cache of recent lookups.
 #[derive(Default)]
 pub struct Finder {
     services: Ready,
-    /// By the names that prepared queries were called by.
+    /// The results of prepared queries, by requested name.
     queries: Ready,
-    /// Instances by the addresses that they have for themselves: node, and service.
+    /// Maps an instance's own address to its node and service, for reverse lookups.
     owners: Kept<BTreeMap<String, (String, String)>>,
 }
 
@@ -36,7 +36,7 @@ type Ready = BTreeMap<String, Kept<Vec<Instance>>>;
 #[derive(Default)]
 struct Kept<T> {
     all: T,
-    /// When it was last changed, by the catalog's index.
+    /// The catalog index of the data's last change.
     changed: u64,
     until: Nanos,
 }
@@ -104,12 +104,12 @@ impl Finder {
         }
     }
 
-    /// The state is another one.
+    /// Clears the cache after the state has been replaced.
     pub fn forget(&mut self) {
         *self = Finder::default();
     }
 
-    /// The healthy ones.
+    /// The healthy instances of a service.
     fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
         let is_well = |check: &Check<'_>| {
             check.status != CRITICAL && !(config.only_passing && check.status != "passing")
@@ -121,7 +121,7 @@ impl Finder {
         })
     }
 
-    /// The nearest first, if the query names the node from where.
+    /// Returns a prepared query's instances and TTL. They are sorted by distance if the query has `Near`, and shuffled otherwise.
     fn execute(
         &mut self,
         name: &str,
@@ -142,7 +142,7 @@ impl Finder {
             let found = fitting.filter_map(|(node, service)| instance(state, &node, &service, |_| true));
             let mut found: Vec<Instance> = found.collect();
             if let Some(near) = &near {
-                // No distance is negative, so their bits have their order.
+                // Nonnegative floats sort like their bit patterns.
                 found.sort_by_cached_key(|instance| near.distance(state, &instance.host.node).to_bits());
             }
             (found, seen)
@@ -168,7 +168,7 @@ impl Finder {
     }
 }
 
-/// What is kept of a name, gathered anew if it has changed. `gather` tells how many records it has looked at, too.
+/// Returns the cached instances of a name, rebuilding them if necessary. `gather` also returns how many records it scanned.
 fn ready<'a>(
     kept: &'a mut Ready,
     name: &str,
@@ -179,7 +179,7 @@ fn ready<'a>(
     if !kept.get(name).is_some_and(|kept| kept.is_good(now, changed)) {
         let (all, seen) = gather();
         if seen == 0 {
-            return &[]; // Names that nothing has take no place.
+            return &[]; // Unknown names are not cached.
         }
         if kept.len() >= NAMES_MAX {
             kept.clear();
@@ -190,7 +190,7 @@ fn ready<'a>(
     &kept[name].all
 }
 
-/// `None`: one of its checks does not do.
+/// Builds an instance. Returns `None` if the predicate rejects one of its checks.
 fn instance(
     state: &State,
     node: &Node<'_>,
@@ -236,7 +236,7 @@ fn shuffled<'a, T>(all: impl Iterator<Item = &'a T>, chance: &mut Rng) -> Vec<&'
 }
 
 impl Config {
-    /// The longest name that fits.
+    /// The TTL configured for the exact name, or else for the longest matching prefix.
     fn service_ttl(&self, name: &str) -> u32 {
         let fits = |of: &str| match of.strip_suffix('*') {
             Some(begin) => name.get(..begin.len()).is_some_and(|own| own.eq_ignore_ascii_case(begin)),

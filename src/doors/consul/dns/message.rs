@@ -1,14 +1,13 @@
-//! A response under way. What belongs together goes in as a whole or is left out, so it is as long as its asker takes, and made
-//! in one pass.
+//! Encodes a response in one pass. Related records are added together or not at all, within the client's size limit.
 
 use domain::base::iana::{Rcode, Rtype};
 
 use super::question::HEADER;
 use super::{Config, Question};
 
-/// Over UDP to those who do not say how much they take.
+/// The maximum number of answers over UDP to clients that accept only 512 bytes.
 const BARE_ANSWERS_MAX: usize = 3;
-/// A pointer to a name that stands at some place of the message.
+/// The bits that mark a compression pointer.
 const POINTER: u16 = 0xc000;
 
 #[derive(Clone, Copy)]
@@ -18,12 +17,12 @@ pub enum Section {
     Additional,
 }
 
-/// Whose record it is.
+/// The owner name of a record.
 #[derive(Clone, Copy)]
 pub enum Owner<'a> {
-    /// The name that was asked for.
+    /// The name in the question.
     Asked,
-    /// The name at this place of the message.
+    /// The name at this offset in the message.
     At(usize),
     Name(&'a str),
 }
@@ -32,7 +31,7 @@ pub struct Response<'a> {
     question: &'a Question,
     /// Header, question and answers.
     out: Vec<u8>,
-    /// The records of the other two sections.
+    /// The authority and additional sections.
     behind: [Vec<u8>; 2],
     counts: [u16; 3],
     bytes_max: usize,
@@ -40,7 +39,7 @@ pub struct Response<'a> {
     is_cut: bool,
 }
 
-/// A name as messages have it. `None`: it cannot be one.
+/// Appends a name in wire format. Returns `None` if it is invalid.
 pub fn put_name(out: &mut Vec<u8>, name: &str) -> Option<()> {
     let begin = out.len();
     for label in name.strip_suffix('.').unwrap_or(name).split('.') {
@@ -79,7 +78,7 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// What `write` puts in stays if it all fits and all of its names are ones. False: there is no room for more.
+    /// Keeps the records from `write` only if all of them fit and have valid names. Returns false if they did not fit.
     pub fn add(&mut self, write: impl FnOnce(&mut Response<'a>) -> Option<()>) -> bool {
         let lengths = [self.out.len(), self.behind[0].len(), self.behind[1].len()];
         let counts = self.counts;
@@ -95,7 +94,7 @@ impl<'a> Response<'a> {
         fits
     }
 
-    /// A record. Returns where its data stand; only what answers have there can be pointed to.
+    /// Appends a record and returns the offset of its data. The offset is a valid pointer target only in the answer section.
     pub fn put(
         &mut self,
         section: Section,
@@ -118,7 +117,7 @@ impl<'a> Response<'a> {
             Owner::Name(name) => put_name(out, name)?,
         }
         put_number(out, rtype.to_int());
-        put_number(out, 1); // The internet's.
+        put_number(out, 1); // Class IN.
         out.extend_from_slice(&ttl.to_be_bytes());
         out.extend_from_slice(&[0; 2]);
         let begin = out.len();
@@ -129,7 +128,7 @@ impl<'a> Response<'a> {
         Some(begin)
     }
 
-    /// There is more than it says.
+    /// Marks the response as truncated.
     pub fn cut(&mut self) {
         self.is_cut = true;
     }
@@ -151,10 +150,10 @@ impl<'a> Response<'a> {
         }
         let asked = question.bytes();
         out[..2].copy_from_slice(&asked[..2]);
-        out[2] = RESPONSE | asked[2] & 1; // Whether recursion is desired.
+        out[2] = RESPONSE | asked[2] & 1; // Echo the RD (recursion desired) flag.
         out[2] |= if is_ours { OURS } else { 0 };
         out[2] |= if is_cut && config.tells_truncation { CUT } else { 0 };
-        out[3] = asked[3] & 0x10 | code.to_int(); // Whether signatures are checked by the asker.
+        out[3] = asked[3] & 0x10 | code.to_int(); // Echo the CD (checking disabled) flag.
         out[3] |= if config.recursors.is_empty() { 0 } else { RECURSES };
         out[5] = 1;
         for (at, count) in counts.iter().enumerate() {

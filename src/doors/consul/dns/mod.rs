@@ -1,18 +1,17 @@
-//! Consul's DNS: the same catalog for whoever asks by name, in datagrams and over connections. It is a door of its own, with
-//! Consul's HTTP API as its neighbour.
+//! Consul's DNS interface to the catalog, over UDP and TCP. It is a separate door from the HTTP API. Start with [`Dns`].
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
-//! | `door` | questions on their way: from whom, and what each waits for |
-//! | `session` | one connection |
-//! | `question` | a message that is one |
-//! | `asked` | what a name asks for |
-//! | `find` | what the catalog has of it |
-//! | `answer` | which records tell it |
-//! | `message` | a response under way |
-//! | `recursors` | questions about other names, passed on |
-//! | `rate` | how much is answered to one network |
-//! | `server` | its keys in the configuration |
+//! | `types` | configuration, lookups and their results |
+//! | `names` | parses a name into a lookup |
+//! | `question` | parses and validates a query |
+//! | `find` | runs a lookup on the catalog |
+//! | `message`, `answer` | encode a response and choose its records |
+//! | `recursors` | forwards queries for other domains |
+//! | `rate` | limits responses for each network |
+//! | `session` | the state of a TCP connection |
+//! | `door` | receives queries and sends responses |
+//! | `server` | the settings |
 
 pub mod answer;
 mod asked;
@@ -45,26 +44,26 @@ impl Numbered for Session {
 /// Which names are ours, and how it is told what they mean.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Without a dot at its end: `consul`.
+    /// The domain without a trailing dot, such as `consul`.
     pub domain: String,
     pub datacenter: String,
-    /// Instances with warnings are left out, too.
+    /// Also omit instances whose status is `warning`.
     pub only_passing: bool,
-    /// For how many seconds an answer about a node holds.
+    /// The TTL of node records, in seconds.
     pub node_ttl: u32,
-    /// The same of services, by name; a `*` at the end of one stands for any end.
+    /// The TTLs of services, by name. A trailing `*` matches any suffix.
     pub service_ttls: Vec<(String, u32)>,
-    /// An answer that was cut says so, and its asker may come again by TCP.
+    /// Set the TC flag on truncated responses, so that clients can retry over TCP.
     pub tells_truncation: bool,
-    /// Who is asked about other names, one after the other.
+    /// The upstream servers for other domains, tried in turn.
     pub recursors: Vec<SocketAddr>,
-    /// Datagrams that one network is answered in a second; 0: any number.
+    /// The maximum UDP responses per second to one network. 0 means unlimited.
     pub rate: u32,
-    /// On whose behalf the catalog is read: nobody shows a token here. `None`: access control is off.
+    /// The token used for all lookups, since DNS queries carry none. `None` if ACLs are off.
     pub by: Option<By>,
 }
 
-/// What the catalog is to be asked.
+/// The lookup that a query requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     Service {
@@ -73,23 +72,23 @@ pub enum Asked {
     },
     Node(String),
     Prepared(String),
-    /// A name that is an address itself.
+    /// A name that encodes an address.
     Address(IpAddr),
-    /// Whose address is this?
+    /// A reverse lookup.
     Owner(IpAddr),
     Servers,
-    /// A name of ours that nothing can have.
+    /// A name in our domain that cannot exist.
     Nothing,
-    /// No name of ours.
+    /// A name outside our domain.
     Foreign,
-    /// No question that is answered here.
+    /// A query that is rejected with this code.
     Refused(Rcode),
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Host {
     pub node: String,
-    /// An IP address, or a host's name.
+    /// An IP address or a host name.
     pub address: String,
     pub meta: Vec<(String, String)>,
 }
@@ -97,28 +96,28 @@ pub struct Host {
 #[derive(Clone, Debug, Default)]
 pub struct Instance {
     pub host: Host,
-    /// Its service's name.
+    /// The service's name.
     pub service: String,
-    /// Empty: its host's.
+    /// Empty if the instance uses its node's address.
     pub address: String,
-    /// Of either, if that is no name.
+    /// The effective address, unless it is a host name.
     pub ip: Option<IpAddr>,
     pub port: u16,
-    /// For the health that it has.
+    /// The SRV weight for the instance's current health.
     pub weight: u16,
     pub tags: Vec<String>,
 }
 
-/// What the catalog says.
+/// The result of a lookup.
 #[derive(Clone, Debug)]
 pub enum Found<'a> {
-    /// Healthy instances in the order in which they are to be told.
+    /// Healthy instances in response order.
     Instances {
         all: Vec<&'a Instance>,
         ttl: u32,
     },
     Node(Host),
-    /// The address that was asked about is this node's, or this service's.
+    /// The node or service that a reverse lookup found.
     OwnerNode(String),
     OwnerService(String),
     Servers(Vec<&'a Host>),

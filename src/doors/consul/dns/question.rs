@@ -1,4 +1,4 @@
-//! A message that is a question: it is judged before anything else is done for it.
+//! Parses and validates a DNS query before any other work is done for it.
 
 use domain::base::iana::{Class, Opcode, Rcode, Rtype};
 use domain::base::rdata::UnknownRecordData;
@@ -6,7 +6,7 @@ use domain::base::{Message, Name, ToName};
 
 use super::{Asked, Config, asked};
 
-/// The most that is sent in one datagram, whatever its asker takes: its address may be another's.
+/// The largest UDP response, regardless of what the client accepts. This limits amplification with forged addresses.
 pub const DATAGRAM_MAX: u16 = 4096;
 
 #[derive(Clone, Debug)]
@@ -15,19 +15,19 @@ pub struct Question {
     pub name: Name<Vec<u8>>,
     pub rtype: Rtype,
     pub class: Class,
-    /// What a datagram may have; `None`: it came over TCP.
+    /// The size limit of a UDP response. `None` over TCP.
     pub datagram: Option<u16>,
-    /// The record that says more of its asker, as it is said back.
+    /// The EDNS record to echo in the response.
     pub options: Option<Vec<u8>>,
     pub asked: Asked,
 }
 
-/// Why something is no question.
+/// How to treat a message that is not a valid query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// Nobody can be answered, or somebody who would answer back for ever.
+    /// Send nothing. The message has no header, or it is a response, and answering could start a loop.
     Silence,
-    /// The answer.
+    /// Send this error header.
     Said([u8; HEADER]),
 }
 
@@ -58,16 +58,17 @@ impl Question {
         self.message.as_slice()
     }
 
-    /// It cannot be answered now.
+    /// Makes the query fail with SERVFAIL.
     pub fn fail(&mut self) {
         self.asked = Asked::Refused(Rcode::SERVFAIL);
     }
 }
 
-/// How long a datagram its asker takes, and what is said back of it. `None`: what stands behind the question makes no sense.
+/// Returns the client's UDP size limit and the EDNS record to echo. Returns `None` if the sections after the question are
+/// malformed.
 fn options(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
     const SUBNET: [u8; 2] = [0, 8];
-    /// Where options stand in the record.
+    /// The offset of the options in an OPT record.
     const OPTIONS: usize = 11;
     let counts = message.header_counts();
     if counts.ancount() > 1 || counts.nscount() > 1 || counts.arcount() > 2 {
@@ -88,7 +89,7 @@ fn options(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             let (option, behind) = behind.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
             rest = behind;
             if head.starts_with(&SUBNET) && own.len() == OPTIONS {
-                // Family, two lengths, an address. The answer is the same for all networks.
+                // Family, source prefix, scope prefix, address. Scope 0 means that the answer is valid for all networks.
                 let ([_, _, length, _], address) =
                     option.split_first_chunk().filter(|_| option.len() <= 20)?;
                 own.extend_from_slice(head);
@@ -105,10 +106,10 @@ fn options(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
     Some(found)
 }
 
-/// A header that says only this, as short as what it answers.
+/// An error response that is only a header, and thus never longer than the query.
 fn refusal(head: &[u8; HEADER], code: Rcode) -> [u8; HEADER] {
     const ANSWER: u8 = 0x80;
-    const KEPT: u8 = 0x79; // The opcode, and whether recursion is desired.
+    const KEPT: u8 = 0x79; // The opcode and the RD flag.
     let mut refusal = [0; HEADER];
     refusal[..4].copy_from_slice(&[head[0], head[1], ANSWER | head[2] & KEPT, code.to_int()]);
     refusal

@@ -1,12 +1,11 @@
-//! How many datagrams one network is answered. Their senders' addresses may be false: then the answers hit somebody who never
-//! asked.
+//! Limits the UDP responses to each network, so that forged source addresses cannot be used to flood a victim.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use quorate_base::Nanos;
 
-/// Networks that are counted. Whoever sends from more of them hits none of them hard.
+/// The maximum number of tracked networks. An attack that is spread over more sends little to each.
 const NETWORKS_MAX: usize = 65_536;
 
 #[derive(Default)]
@@ -16,7 +15,7 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// Counts one more. False: there were `most` in this second.
+    /// Counts a response. Returns false if the network has already received `most` in this second.
     pub fn admits(&mut self, now: Nanos, from: IpAddr, most: u32) -> bool {
         let second = now.0 / 1_000_000_000;
         if std::mem::replace(&mut self.second, second) != second {
@@ -39,12 +38,12 @@ impl Rate {
     }
 }
 
-/// What one customer has: 24 bits of IPv4, 56 of IPv6.
+/// The prefix of a typical customer network: /24 for IPv4 and /56 for IPv6.
 fn network(address: IpAddr) -> [u8; 7] {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
             let [a, b, c, _] = ip.octets();
-            [0, 0, 0, 0, a, b, c] // No address of IPv6 that is in use begins so.
+            [0, 0, 0, 0, a, b, c] // No routable IPv6 address has this prefix.
         }
         IpAddr::V6(ip) => *ip.octets().first_chunk().expect("it has 16"),
     }

@@ -1,4 +1,4 @@
-//! Questions about names that are not ours, asked of other servers: so many at a time, and each for so long.
+//! Forwards queries for other domains to upstream servers, with a concurrency limit and a timeout.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,12 +13,12 @@ use super::answer::Alias;
 use super::question::DATAGRAM_MAX;
 use super::{Question, Session};
 
-/// Under way at a time, over one lane.
+/// The maximum number of forwarded queries in flight on one lane.
 const WAITING_MAX: usize = 1024;
-/// For each server that is asked.
+/// The timeout for each recursor.
 const PATIENCE: Nanos = Nanos(2_000_000_000);
 
-/// Who is to have an answer.
+/// The destination of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum To {
     Datagram(Ends),
@@ -28,13 +28,13 @@ pub enum To {
 pub struct Waiting {
     pub question: Question,
     pub to: To,
-    /// The host whose addresses its answer lacks. `None`: the question is about another's name.
+    /// The CNAME target being resolved. `None` if the client's own query is forwarded.
     pub alias: Option<Alias>,
-    /// What the servers are asked.
+    /// The query to send to the recursors.
     asks: Vec<u8>,
-    /// So many of them have been asked in vain.
+    /// The number of recursors that have failed.
     failed: usize,
-    /// The one that is asked now.
+    /// The index of the current recursor.
     server: usize,
     until: Nanos,
 }
@@ -50,11 +50,11 @@ impl Waiting {
     }
 }
 
-/// A question whose answer may be as long as a datagram can be.
+/// Builds a query that accepts the largest UDP response.
 fn in_full(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
     let mut builder = MessageBuilder::new_vec().question();
     builder.header_mut().set_rd(true);
-    // Many servers do not tell all that they have.
+    // Many servers do not answer ANY queries in full.
     let rtype = if of.rtype == Rtype::ANY { Rtype::A } else { of.rtype };
     builder.push((name, rtype, of.class)).expect("memory takes all");
     let mut builder = builder.additional();
@@ -68,16 +68,16 @@ fn in_full(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
 
 #[derive(Default)]
 pub struct Recursors {
-    /// By the numbers that their questions go out under.
+    /// The queries in flight, by upstream message id.
     waiting: BTreeMap<u16, Box<Waiting>>,
-    /// When each has waited long enough. All have the same time, so these are in order.
+    /// Deadlines and message ids. All queries have the same timeout, so the queue is sorted.
     due: VecDeque<(Nanos, u16)>,
-    /// The server that has answered last is asked first.
+    /// The recursor that answered last. It is tried first.
     first: usize,
 }
 
 impl Recursors {
-    /// Asks the next server. It comes back if none is left, or too many questions are under way.
+    /// Sends the query to the next recursor. Returns it as an error if none is left or too many queries are in flight.
     pub fn ask(
         &mut self,
         cx: &mut Cx<'_>,
@@ -90,7 +90,7 @@ impl Recursors {
         }
         waiting.server = (self.first + waiting.failed) % whom.len();
         let server = whom[waiting.server];
-        // Nobody else can guess the number, nor the port: an answer that has both right is no forgery.
+        // A random id and source port make responses hard to forge.
         let id = loop {
             let id = chance.next_u64() as u16;
             if !self.waiting.contains_key(&id) {
@@ -107,7 +107,7 @@ impl Recursors {
         Ok(())
     }
 
-    /// Whose answer this is, and whether it is one: else another server may know. `None`: nobody's.
+    /// Matches a response to its pending query, if any. The flag is false if the recursor failed and the next should be tried.
     pub fn on_answer(
         &mut self,
         from: SocketAddr,
@@ -130,7 +130,7 @@ impl Recursors {
         Some((waiting, is_answer))
     }
 
-    /// One that has waited long enough for a server.
+    /// Removes and returns a query whose recursor has timed out.
     pub fn overdue(&mut self, now: Nanos) -> Option<Box<Waiting>> {
         while let Some(&(due, id)) = self.due.front().filter(|(due, _)| *due <= now) {
             self.due.pop_front();

@@ -1,4 +1,4 @@
-//! Consul's DNS of a whole node: its keys, and what its lanes share.
+//! The node-wide part of the DNS door: its settings and the state that all lanes share.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,26 +14,26 @@ use crate::DATACENTER;
 use crate::rights::Guard;
 
 keys! {
-    /// What an operator says to Consul's DNS.
+    /// The settings of the DNS door.
     pub struct Args {
-        /// Where Consul's names are asked for, by UDP and TCP, or off [default: off; 127.0.0.1:8600 and up in `quorate dev`]
+        /// Address of Consul DNS (UDP and TCP), or off [default: off; 127.0.0.1:8600 and up in `quorate dev`]
         pub consul_dns: Listen,
-        /// Leave out instances with warnings, not only those that are critical [default: no]
+        /// Omit instances with warnings as well as critical ones [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub consul_dns_only_passing: bool,
-        /// Seconds for which an answer about a node holds [default: 0]
+        /// TTL of node records in seconds [default: 0]
         pub consul_dns_node_ttl: u32,
-        /// The same for services, as NAME=SECONDS; `web*` means all names that begin so [default: 0]
+        /// TTL of service records, as NAME=SECONDS; `web*` matches all names that start with `web` [default: 0]
         #[arg(value_delimiter = ',')]
         pub consul_dns_service_ttl: Vec<String>,
-        /// Tell that an answer did not fit into its datagram, so that the whole is asked for by TCP [default: no]
+        /// Set the truncation flag if a response does not fit in a datagram, so that clients retry over TCP [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub consul_dns_truncate: bool,
-        /// Servers that are asked about all other names, one after the other, as ADDRESS or ADDRESS:PORT [default: none]
+        /// Upstream servers for all other domains, tried in turn, as ADDRESS or ADDRESS:PORT [default: none]
         #[arg(value_delimiter = ',')]
         pub consul_dns_recursors: Vec<String>,
-        /// Datagrams that a network (a /24, or a /56 of IPv6) is answered in a second; it can ask for more by TCP. 0: any number
-        /// [default: 0]
+        /// Maximum UDP responses per second to one network (a /24, or a /56 for IPv6); further queries must use TCP. 0 for
+        /// unlimited [default: 0]
         pub consul_dns_rate: u32,
     }
 }

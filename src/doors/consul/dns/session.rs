@@ -1,4 +1,4 @@
-//! One connection: messages with their lengths in front, answered one after the other.
+//! A DNS connection over TCP. Its length-prefixed queries are answered in order.
 
 use quorate_base::Nanos;
 use quorate_door::{Answer, Cx, Level, Stop, Taken};
@@ -8,12 +8,12 @@ use quorate_state::RealmId;
 use super::recursors::To;
 use super::{Dns, Question, Unread};
 
-/// So long a connection may say nothing, or nothing whole.
+/// A connection is closed after this time without a complete query.
 const IDLE: Nanos = Nanos(10_000_000_000);
 
 #[derive(Default)]
 pub struct Session {
-    /// The question under way.
+    /// The query that is waiting for the catalog.
     asks: Option<Question>,
     is_busy: bool,
 }

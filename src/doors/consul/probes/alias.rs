@@ -1,4 +1,4 @@
-//! Checks that are as another service is. The catalog says it; nobody is asked.
+//! Alias checks, which mirror the health of another service or node. They are computed from the catalog without probing.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::records::fields;
 
-/// The worst of what concerns that service, but for the alias itself.
+/// Returns the worst status among the target's checks, and an output. The alias check itself (`own`) is ignored.
 pub fn judge(state: &State, own: (&str, &str), node: &str, service: &str) -> (&'static str, String) {
     if !service.is_empty() && state.service(node, service).is_none() {
         return (CRITICAL, format!("Service {service} could not be found on node {node}"));

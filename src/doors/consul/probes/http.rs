@@ -1,4 +1,4 @@
-//! HTTP checks: a request, and what its response means. Redirects are followed as Go's clients do.
+//! HTTP checks: sends a request and maps the response to a status. Redirects are followed as in Go's client.
 
 use httparse::{EMPTY_HEADER, Status};
 use quorate_door::probe::{Event, Place, Step, Talk};
@@ -7,24 +7,24 @@ use quorate_wire::chunks::{Chunk, take_chunk};
 
 use super::talks::{tail, tls};
 
-/// More of a response nobody reads: its status is known.
+/// Reading stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;
 const REDIRECTS_MAX: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
 pub struct Http {
     pub method: String,
-    /// As its owner has written it.
+    /// The URL from the check's definition.
     pub url: String,
     pub headers: Vec<(String, String)>,
     pub body: String,
     pub stays: bool,
-    /// Of TLS: what the certificate must name, and whether any will do.
+    /// The name that the TLS certificate must have, unless `trusts_all` is set.
     pub name: String,
     pub trusts_all: bool,
-    /// In place of a host that means the one that has registered the check.
+    /// The node's address, which replaces `localhost` and its equivalents in the URL.
     pub instead: Option<String>,
-    /// Where it is now.
+    /// The current URL, after redirects.
     pub at: Url,
     pub redirects: u32,
     pub inbox: Vec<u8>,
@@ -41,7 +41,7 @@ pub struct Url {
 impl Url {
     pub fn parse(text: &str) -> Option<Url> {
         if text.bytes().any(|byte| byte <= b' ' || byte == 0x7f) {
-            return None; // It would end the request's line.
+            return None; // Such bytes could inject text into the request.
         }
         let (scheme, rest) = text.split_once("://")?;
         let is_tls = match scheme {
@@ -57,7 +57,7 @@ impl Url {
         Some(Url { is_tls, host, port, path })
     }
 
-    /// Where a redirect leads.
+    /// Resolves a redirect's `Location` against this URL.
     fn join(&self, to: &str) -> Option<Url> {
         if to.contains("://") {
             return Url::parse(to);
@@ -73,7 +73,7 @@ impl Url {
     }
 }
 
-/// Host and port.
+/// Splits an address into host and port. `usual` is the default port.
 pub fn split(address: &str, usual: u16) -> Option<(String, u16)> {
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
@@ -111,7 +111,7 @@ impl Http {
         (out + "Connection: close\r\n\r\n" + &self.body).into_bytes()
     }
 
-    /// `None`: more may come.
+    /// Evaluates the response. Returns `None` if it is incomplete.
     fn answer(&mut self, is_over: bool) -> Option<Step> {
         let (mut headers, is_over) = ([EMPTY_HEADER; 64], is_over || self.inbox.len() > RESPONSE_MAX);
         let mut head = httparse::Response::new(&mut headers);
@@ -167,7 +167,7 @@ impl Http {
     }
 }
 
-/// `None`: it is not over, and nobody has said that it is.
+/// Decodes a chunked body. Returns `None` if more bytes are expected.
 fn unchunked(mut rest: &[u8], is_over: bool) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {

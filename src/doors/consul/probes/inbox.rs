@@ -1,13 +1,13 @@
-//! Findings on their way from the threads that probe to the lane that knows what they mean.
+//! The queue that carries probe results from the probing threads to lane 0.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex};
 
 #[derive(Debug)]
 pub struct Finding {
-    /// Of its check.
+    /// The check's key in the catalog.
     pub key: Vec<u8>,
-    /// Of the probe.
+    /// The probe's sequence number.
     pub number: u64,
     pub status: &'static str,
     pub output: String,
@@ -15,7 +15,7 @@ pub struct Finding {
 
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// With whether somebody has been woken for the newest.
+    /// The results, and whether the lane has been woken for the newest one.
     all: Mutex<(Vec<Finding>, bool)>,
     any: AtomicBool,
     wake: Condvar,
@@ -34,7 +34,7 @@ impl Inbox {
         self.any.load(Ordering::Acquire)
     }
 
-    /// At most so many.
+    /// Removes up to `most` results, oldest first.
     pub fn take(&self, most: usize) -> Vec<Finding> {
         if !self.has_any() {
             return Vec::new();
@@ -46,7 +46,7 @@ impl Inbox {
         std::mem::replace(&mut all.0, rest)
     }
 
-    /// Waits until there is something that nobody was woken for.
+    /// Blocks until there is a result for which the lane has not been woken.
     pub fn wait(&self) {
         let mut all = self.all.lock().expect("nobody panics with it");
         while all.1 || all.0.is_empty() {

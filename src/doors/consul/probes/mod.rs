@@ -1,13 +1,12 @@
-//! What this server does for the catalog by itself: it says that it lives, and looks after the checks that are its own. When
-//! that is due and what a finding means is decided here; how to reach another host is the drive's affair.
+//! The server's background work for the catalog: it sends heartbeats and runs the checks assigned to it. This module schedules
+//! probes and interprets their results. The drive does the I/O.
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
-//! | `ways` | how a check is probed, read from its record |
-//! | `talks`, `http` | what is said to whom it is about, and what the answers mean |
-//! | `watch` | one check: what its findings come to |
-//! | `alias` | checks that are as another service is |
-//! | `inbox` | findings on their way back |
+//! | `plan` | parses a probe's settings from the check's record |
+//! | `protocols`, `http` | the exchange with the target, for each type of check |
+//! | `watch` | turns one check's results into status changes |
+//! | `alias` | alias checks |
 
 mod alias;
 mod http;
@@ -40,16 +39,16 @@ use super::agent::checks::OUTPUT_MAX;
 use super::ops::Ops;
 use super::{Config, FAREWELL, KEEPER, LEVEL, PROBED, REGISTRATION, Scene, Session, host, tokens, write};
 
-/// Between two looks at the catalog. A server counts as dead after four without one.
+/// The interval of catalog polls and heartbeats. A server counts as dead after it misses four.
 const LOOK: Nanos = Nanos(200_000_000);
-/// So often all checks are compared with what the catalog says of them, even if nobody has changed one.
+/// The interval at which all checks are compared with the catalog, even if none has changed.
 const REVIEW: Nanos = Nanos(60_000_000_000);
-/// So long a server that was told to leave waits until the others know.
+/// How long a leaving server waits for its departure to be committed.
 const FAREWELL_MAX: Nanos = Nanos(2_000_000_000);
-/// Checks looked at in one turn, and findings in one command.
+/// The maximum number of checks handled in one turn, and of results in one command.
 const SLICE: usize = 500;
 
-/// A check's place in the catalog.
+/// A check's key in the catalog.
 type Key = Vec<u8>;
 
 #[derive(Default)]
@@ -57,30 +56,30 @@ pub struct Keeper {
     look: Nanos,
     is_looking: bool,
     is_registering: bool,
-    /// This server's node, once the catalog has it.
+    /// The name of this server's node. Empty until the first poll.
     own: String,
     is_on_loopback: bool,
-    /// When the checks were last divided up, by the catalog's index and by the clock.
+    /// The catalog index and the time of the last scan for this server's checks.
     divided: (u64, Nanos),
     division: Option<Division>,
     watches: BTreeMap<Key, Watch>,
     queue: BTreeSet<(Nanos, Key)>,
     aliases: BTreeSet<Key>,
     aliases_at: u64,
-    /// Probes so far.
+    /// The number of probes started.
     asked: u64,
-    /// Findings: commands written, those of them that are through, and how many were when the catalog was read last.
+    /// Counts of commands with results: submitted, completed, and completed before the last read of the catalog.
     told: u64,
     through: u64,
     read_behind: u64,
-    /// This server leaves, by then at the latest.
+    /// The deadline for stopping, once the server is leaving.
     ends: Option<Nanos>,
 }
 
-/// All checks are looked at, to see which are this server's.
+/// A scan of all checks that finds those assigned to this server.
 struct Division {
     state: Arc<State>,
-    /// It has what so many commands have told.
+    /// The number of this server's result commands that `state` reflects.
     behind: u64,
     from: Key,
     own: BTreeSet<Key>,
@@ -95,7 +94,7 @@ fn is_member(standing: &Standing, node: NodeId) -> bool {
 }
 
 impl Keeper {
-    /// The node's standing has changed.
+    /// Polls the catalog at once. Called when the node's standing changes.
     pub fn wake(&mut self) {
         self.look = Nanos(0);
     }
@@ -133,7 +132,7 @@ impl Keeper {
         }
     }
 
-    /// Tells the others, which would think that it had failed, and stops.
+    /// Records the departure, so that other servers do not report a failure, and then stops the server.
     fn leave(&mut self, now: Nanos, config: &Config, crowd: &mut impl Crowd<Session>) {
         if let Some(end) = self.ends {
             return if end <= now {
@@ -153,7 +152,7 @@ impl Keeper {
         config.world.into_iter().for_each(|world| (world.stop)());
     }
 
-    /// `None`: the read was lost.
+    /// Handles the result of a poll. `state` is `None` if the read failed.
     pub fn on_state(
         &mut self,
         state: Option<&Arc<State>>,
@@ -180,8 +179,8 @@ impl Keeper {
         }
     }
 
-    /// The leader hears that this server lives. What the catalog should have of it and has not is registered. `fresh`: an id for
-    /// that.
+    /// Sends the leader a heartbeat, and registers this server and the built-in ACL records if they are missing. `fresh` is an
+    /// unused id.
     fn show_itself(&mut self, cx: &mut Cx<'_>, fresh: Id, config: &Config, state: &State) {
         let scene = Scene::new(config, cx.standing());
         (self.own, self.is_on_loopback) = (scene.own_name(), scene.is_on_loopback());
@@ -201,7 +200,7 @@ impl Keeper {
         self.is_registering = false;
     }
 
-    /// The catalog has some findings. Or it has not (its disks are full), or nobody knows: then it is looked at again.
+    /// Handles the outcome of a command with results. If it failed (on full disks) or its fate is unknown, schedules a new scan.
     pub fn on_told(&mut self, is_there: bool) {
         self.through += 1;
         if !is_there {
@@ -209,7 +208,7 @@ impl Keeper {
         }
     }
 
-    /// Goes on with it for a turn.
+    /// Continues the scan for one turn.
     fn divide(&mut self, now: Nanos, config: &Config) {
         let Some(mut division) = self.division.take() else { return };
         let state = division.state.clone();
@@ -234,7 +233,7 @@ impl Keeper {
         gone.iter().for_each(|key| self.forget(key));
     }
 
-    /// This check is this server's.
+    /// Starts or keeps tracking a check that is assigned to this server.
     fn keep(&mut self, now: Nanos, config: &Config, by: &Division, key: &Key, check: &Check<'_>) {
         let (node, _) = names(key);
         let Some(node) = by.state.node(node) else { return };
@@ -252,7 +251,7 @@ impl Keeper {
         let plan = Plan::read(check.probe, node.name, node.address, is_own);
         let is_script = plan.way.kind == "script";
         if is_script && !(config.scripts && plan.is_local && is_own) {
-            return; // It waits for its own server.
+            return; // A script runs only on the server where it was registered.
         }
         let first = if plan.interval.0 == 0 { 0 } else { hash128(key) as u64 % plan.interval.0 };
         let first = now.plus(Nanos(first));
@@ -272,7 +271,7 @@ impl Keeper {
         }
     }
 
-    /// Starts what is due.
+    /// Starts the probes that are due.
     fn probe(&mut self, now: Nanos, config: &Config) {
         let Some(world) = config.world else { return };
         for _ in 0..SLICE {
@@ -293,7 +292,7 @@ impl Keeper {
         }
     }
 
-    /// What is to be written of it.
+    /// Schedules the check's next probe. Returns the key, status and output to write, if any.
     fn take(&mut self, now: Nanos, found: Finding) -> Option<(Key, String, String)> {
         let watch = self.watches.get_mut(&found.key).filter(|watch| watch.asked == Some(found.number))?;
         (watch.asked, watch.next) = (None, now.plus(watch.plan.interval));

@@ -1,4 +1,4 @@
-//! What is said to whom a check is about, and what the answers mean.
+//! The exchange with a check's target for each protocol, and the status that results from it.
 
 use quorate_door::probe::{Event, Place, Step, Talk, Tls};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
@@ -10,11 +10,11 @@ use super::http::Http;
 
 const WARNING: &str = "warning";
 
-/// How a check is probed, read from its record.
+/// The protocol and target of a probe.
 #[derive(Clone, Debug, Default)]
 pub struct Way {
     pub kind: String,
-    /// As its owner has written it, for outputs.
+    /// The target as written in the definition, for the check's output.
     pub target: String,
     pub args: Vec<String>,
     pub http: Http,
@@ -39,7 +39,7 @@ fn critical(output: impl Into<String>) -> Step {
     Step::Done(CRITICAL, output.into())
 }
 
-/// TCP: somebody accepts. UDP: nobody refuses.
+/// A TCP check passes if the connection is accepted. A UDP check passes unless the datagram is refused.
 struct Connect {
     place: Place,
     target: String,
@@ -60,7 +60,7 @@ impl Talk for Connect {
 pub const ALIVE: &str = "Agent alive and reachable";
 pub const SILENT: &str = "Agent not live or unreachable";
 
-/// Whether a host answers at all: a refusal is an answer.
+/// Tests whether a host is reachable. A refused connection counts as reachable.
 struct Host(Place);
 
 impl Talk for Host {
@@ -208,13 +208,13 @@ impl Talk for Script {
     }
 }
 
-/// The end of an output, as much as is kept of it.
+/// The last `OUTPUT_MAX` bytes of an output.
 pub fn tail(output: &[u8]) -> String {
     let start = output.len().saturating_sub(super::OUTPUT_MAX);
     String::from_utf8_lossy(&output[start..]).into_owned()
 }
 
-/// Over TLS, if that is wanted.
+/// The TLS settings of a probe, if it uses TLS.
 pub fn tls(is_wanted: bool, name: &str, trusts_all: bool, is_http2: bool) -> Option<Tls> {
     is_wanted.then(|| Tls { name: name.into(), trusts_all, is_http2 })
 }

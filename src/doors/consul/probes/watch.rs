@@ -1,34 +1,34 @@
-//! One check that this server looks after: what its findings come to.
+//! Tracks one check that this server runs, and decides which probe results to write.
 
 use quorate_base::Nanos;
 use quorate_realms::catalog::records::{CRITICAL, Check};
 
 use super::ways::Plan;
 
-/// So long an output that alone has changed waits: every one of them would be a write.
+/// The minimum interval between writes that change only the output.
 const OUTPUT_PAUSE: Nanos = Nanos(300_000_000_000);
-/// So long a host is silent before it counts as dead.
+/// A host counts as dead after it has been unreachable for this long.
 const SILENCE: Nanos = Nanos(10_000_000_000);
 
 #[derive(Debug)]
 pub struct Watch {
-    /// As the records have them: with others it is another check.
+    /// The probe's settings and the node's address. If either changes, tracking starts afresh.
     pub probe: String,
     pub address: String,
     pub plan: Plan,
-    /// When it is probed next, or was.
+    /// The scheduled time of the next or current probe.
     pub next: Nanos,
-    /// It is being probed. Findings of another number are of an earlier check.
+    /// The number of the probe in flight. Results with another number belong to an earlier definition.
     pub asked: Option<u64>,
     successes: u64,
     failures: u64,
-    /// What the catalog says, and since when.
+    /// The status and output in the catalog. `since` is the time of this server's last write.
     status: String,
     output: String,
     since: Nanos,
-    /// Of a host: when it last answered.
+    /// For a host check, when the host last responded.
     heard: Nanos,
-    /// The command that told of it last.
+    /// The number of the last command that carried a result of this check.
     pub told: u64,
 }
 
@@ -39,7 +39,7 @@ impl Watch {
             address: address.into(),
             next,
             asked: None,
-            // The first finding counts at once.
+            // The first result takes effect at once.
             successes: plan.successes,
             failures: plan.failures,
             plan,
@@ -51,7 +51,7 @@ impl Watch {
         }
     }
 
-    /// The catalog has this, whoever wrote it.
+    /// Adopts the status and output from the catalog.
     pub fn see(&mut self, check: &Check<'_>) {
         if !self.knows(check) {
             (self.status, self.output) = (check.status.into(), check.output.into());
@@ -71,7 +71,7 @@ impl Watch {
         (&self.status[..], &self.output[..]) == (check.status, check.output)
     }
 
-    /// What is to be written after this finding, if anything.
+    /// Records a probe's result. Returns the status and output to write, if any.
     pub fn find(&mut self, now: Nanos, status: &str, output: &str) -> Option<(String, String)> {
         let status = match self.plan.way.kind == "host" {
             true => self.judge_host(now, status, output)?,
@@ -87,7 +87,7 @@ impl Watch {
         Some((status.into(), output.into()))
     }
 
-    /// `None`: it has not been so for long enough.
+    /// Applies the thresholds for consecutive results. Returns `None` until one is reached.
     fn judge<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
             (self.successes, self.failures) = (self.successes + 1, 0);
@@ -101,7 +101,7 @@ impl Watch {
         }
     }
 
-    /// A host that has never answered cannot fall silent.
+    /// A host is marked critical only if it has responded before.
     fn judge_host<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
         if status != CRITICAL {
             self.heard = now;

@@ -1,4 +1,4 @@
-//! How a check is probed, read from its record.
+//! Parses a probe's settings from the check's record.
 
 use quorate_base::Nanos;
 use quorate_door::probe::Place;
@@ -9,11 +9,11 @@ use super::talks::{Way, tls};
 use crate::records::fields;
 use crate::shapes::{nanos, text, texts};
 
-/// What is not said of a check.
+/// Defaults for settings that a check omits.
 const TIMEOUT: Nanos = Nanos(10_000_000_000);
 const SCRIPT_TIMEOUT: Nanos = Nanos(30_000_000_000);
 const HOST_INTERVAL: Nanos = Nanos(5_000_000_000);
-/// Where a host is knocked at that has no service with a port: any answer will do.
+/// The port at which hosts are probed. It need not be open, since a refusal also proves that the host is up.
 const HOST_PORT: u16 = 8500;
 
 #[derive(Clone, Debug, Default)]
@@ -21,17 +21,17 @@ pub struct Plan {
     pub way: Way,
     pub interval: Nanos,
     pub timeout: Nanos,
-    /// It was registered on the server's own host.
+    /// The check was registered from a server's own host.
     pub is_local: bool,
-    /// How often in a row it must be so before its status says it.
+    /// The number of consecutive results needed to change to passing, warning and critical.
     pub successes: u64,
     pub warnings: u64,
     pub failures: u64,
-    /// Whose status an alias has: a node, and a service there.
+    /// The node and service that an alias check mirrors.
     pub alias: Option<(String, String)>,
 }
 
-/// Names by which a host means itself.
+/// Whether `host` is `localhost` or an equivalent.
 fn means_itself(host: &str) -> bool {
     let address = host.parse::<std::net::IpAddr>();
     host.is_empty()
@@ -48,14 +48,14 @@ fn headers(object: &Map<String, Value>) -> Vec<(String, String)> {
             .filter_map(|value| Some((name.clone(), value.as_str()?.into())))
             .collect::<Vec<_>>()
     };
-    // Whoever could end a line could write a request of their own.
+    // A line break in a header could inject another request.
     let is_one_line =
         |(name, value): &(String, String)| !format!("{name}{value}").contains(['\r', '\n', '\0']);
     all.flat_map(each).filter(is_one_line).collect()
 }
 
 impl Plan {
-    /// `address`: of the node that the check is of. `is_own`: it is this server's.
+    /// `address` is the address of the check's node. `is_own` is true if that node is this server's.
     pub fn read(probe: &str, node: &str, address: &str, is_own: bool) -> Plan {
         let object = fields(probe);
         let said = |name| text(&object, name).unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! The agent's requests, from a server's own host and from others.
+//! Tests of the agent endpoints, called from the server's host and from other hosts.
 
 use quorate_base::NodeId;
 use quorate_doors::Standing;
@@ -41,7 +41,7 @@ fn a_refresh_that_says_nothing_new_is_not_logged() {
     touched.retain(|(_, timer)| *timer != node);
     let [(realm, timer)] = touched[..] else { panic!("the leader hears of it once: {touched:?}") };
     assert!(world.machine.touch(realm, timer, world.now));
-    // The leader had given it up already: what was acknowledged still holds.
+    // The leader's timer had already expired. The acknowledged update must still take effect.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     world.say(EdgeOut::Gone(vec![(RealmId::Catalog as u8, timer)]));
     world.settle();
@@ -78,7 +78,7 @@ fn a_server_that_was_told_to_leave_has_not_failed() {
         world.now.0 += SECOND;
         heard(&mut world, conn);
         assert_eq!(member(&mut world, conn), ending);
-        // Another server is asked, and this one is not heard from any more.
+        // Query another server after the first has stopped.
         let members =
             [1, 2].map(|id| Member { node: NodeId(id), votes: true, address: "127.0.0.1:7400".into() });
         let standing = Standing {
@@ -227,7 +227,7 @@ fn a_node_that_does_not_answer_can_be_taken_out() {
     assert_eq!(get(&mut world, conn, "metrics").1["Samples"], serde_json::json!([]));
 }
 
-/// Clients with read access to a service could read the token of its sidecar.
+/// Regression: clients with read access to a service could read its sidecar's token.
 #[test]
 fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
     let mut world = world();

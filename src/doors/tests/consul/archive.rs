@@ -1,4 +1,4 @@
-//! Snapshots out and in, and what only this door has for keys.
+//! Tests of saving and restoring snapshots, and of this door's extensions to the key-value API.
 
 use std::io::Write;
 
@@ -112,7 +112,7 @@ fn a_broken_archive_changes_nothing() {
     assert_eq!(ask(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
 }
 
-/// A text in place of a registration ended the node.
+/// Regression: a string in place of a registration crashed the node.
 #[test]
 fn what_is_no_record_of_its_kind_is_left_out() {
     let mut back = Back::new(vec!["node-1".into()], false, true);
@@ -123,7 +123,7 @@ fn what_is_no_record_of_its_kind_is_left_out() {
     assert_eq!(back.left_out["registrations"], 7);
 }
 
-/// Its record was read again from its first byte with every part that came.
+/// Regression: a long record was parsed from its start whenever a part arrived.
 #[test]
 fn a_long_record_costs_what_it_weighs() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
@@ -138,7 +138,7 @@ fn a_long_record_costs_what_it_weighs() {
     assert!(reader.check().is_err() && began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
 }
 
-/// What has come of an archive lies in the catalog of every server until all of it has.
+/// Staged records occupy every server's catalog until the upload ends.
 #[test]
 fn a_snapshot_that_does_not_get_on_is_given_up_and_forgotten() {
     let mut world = world();
@@ -158,7 +158,7 @@ fn a_snapshot_that_does_not_get_on_is_given_up_and_forgotten() {
         );
         conn
     };
-    // Slowly, but it gets on.
+    // A slow upload succeeds if it makes progress.
     let conn = begin(&mut world);
     for part in archive.chunks(70 << 10) {
         world.bytes(conn, part);
@@ -256,7 +256,7 @@ fn lists_of_keys_come_in_parts() {
     assert!(run("GET /v1/kv/c/?recurse&limit=1").contains("c/1"));
 }
 
-/// What the leader has to say of time that goes by.
+/// Applies the commands that the leader issues for expired timers.
 fn lead(world: &mut World) {
     let (mut commands, mut effects) = (Vec::new(), Effects::of(false));
     world.machine.due(world.now, 100, &mut commands);

@@ -1,12 +1,12 @@
-//! What nobody should send. Whoever does is told, or loses its connection; all others are served as before.
+//! Tests with malformed and abusive requests. The sender gets an error or is disconnected; other clients are unaffected.
 
 use quorate_doors::consul::Config;
 use quorate_doors::consul::rights::Guard;
 
 use super::*;
 
-/// All that is said to these bytes, and whether the connection lives. A client that is not told of its end would send the next
-/// request into it.
+/// Returns the response to `bytes` and whether the connection stays open. A close must be announced, or the client would reuse
+/// the connection.
 fn told(world: &mut World, bytes: &[u8]) -> (String, bool) {
     let conn = connect(world, 7);
     world.bytes(conn, bytes);
@@ -42,7 +42,7 @@ fn what_has_no_clear_end_ends_the_connection() {
     assert_eq!(status(&said), ["404"], "none of them was carried out");
 }
 
-/// It was read again from its first byte behind each byte that came, for a second or more, and its lane stood still.
+/// Regression: the head was parsed again for every byte, which stalled the lane for a second or more.
 #[test]
 fn a_head_that_comes_in_two_parts_is_read_a_few_times() {
     let (mut world, began) = (world(), std::time::Instant::now());
@@ -74,7 +74,7 @@ fn a_request_that_does_not_come_to_its_end_is_given_up() {
         assert!(said.contains("\r\nConnection: close\r\n"), "{said}");
         world.end(slow);
     }
-    // Who says nothing at all is let be, as clients keep connections.
+    // Idle connections stay open, because clients pool them.
     world.now.0 += 3600 * SECOND;
     assert_eq!([slow, other].map(|conn| ask(&mut world, conn, "GET /v1/kv/?keys", "").0), [200, 200]);
 }
@@ -135,12 +135,12 @@ fn a_body_that_is_wrong_costs_its_request_and_no_more() {
         let (found, said, _) = ask(&mut world, conn, request, body);
         assert_eq!(found, code, "{request} {:.80}: {said:.200}", body);
     }
-    // Of a name that stands twice the last value counts, as there.
+    // For a duplicate field the last value wins, as in Consul.
     assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"a","Name":"b"}"#).0, 200);
     assert_eq!(ask(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"b":[],"consul":[]}"#);
 }
 
-/// Somebody who reads a page on a server's own host would change the catalog without knowing it.
+/// Otherwise a web page opened on the server's host could change the catalog.
 #[test]
 fn web_pages_of_other_hosts_are_refused() {
     const BROWSER: &str = "User-Agent: Mozilla/5.0";
@@ -170,7 +170,7 @@ fn one_address_has_so_many_connections() {
     assert_eq!(ask(&mut world, fourth, "GET /v1/kv/?keys", "").0, 200);
 }
 
-/// What stands in an archive that is not read would be taken for requests.
+/// Otherwise the unread archive would be parsed as requests.
 #[test]
 fn a_snapshot_that_is_refused_ends_its_connection() {
     let within = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";

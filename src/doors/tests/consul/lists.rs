@@ -1,4 +1,4 @@
-//! Long lists, packed ones, and those that many wait for.
+//! Tests of long, compressed and shared list responses.
 
 use std::io::Read;
 
@@ -18,7 +18,7 @@ fn fill(world: &mut World, keys: usize) {
     }
 }
 
-/// Lists take turns in which nothing else moves.
+/// Runs enough turns to finish a long list, which may produce no output for several turns.
 fn run(world: &mut World) {
     for _ in 0..100 {
         world.turn();

@@ -1,4 +1,4 @@
-//! The Consul door within a real edge stage, before real realms, without a log between them.
+//! Tests of the Consul door with a real edge stage and real realms, but without a log.
 
 use std::cell::RefCell;
 
@@ -22,7 +22,7 @@ mod rights;
 const SECOND: u64 = 1_000_000_000;
 
 thread_local! {
-    /// What the server has begun to probe.
+    /// The probes that the server has started.
     pub static PROBES: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -51,7 +51,7 @@ pub fn guarded(config: quorate_doors::consul::Config) -> World {
     world
 }
 
-/// `level`: what all members know.
+/// The standing of a single-node cluster at this feature level.
 fn alone(level: u16) -> Standing {
     let me = Member { node: NodeId(1), votes: true, address: "127.0.0.1:7400".into() };
     Standing { level, me: NodeId(1), leader: Some(NodeId(1)), members: vec![me], ..Standing::default() }
@@ -66,7 +66,7 @@ pub fn heard(world: &mut World, conn: ConnId) -> String {
     String::from_utf8(world.take_bytes(conn)).unwrap()
 }
 
-/// Status and body of one response, and its index.
+/// Sends a request and returns the response's status, body and index.
 pub fn ask(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16, String, u64) {
     world.bytes(
         conn,
@@ -115,7 +115,7 @@ fn requests_that_come_together_are_answered_in_order() {
     assert!(world.net.closed.contains(&conn));
 }
 
-/// No response says that the connection stays, so a client that speaks HTTP/1.0 waits for its end.
+/// Responses never announce keep-alive, so an HTTP/1.0 client waits for the connection to close.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for header in ["", "Connection: keep-alive\r\n"] {
@@ -230,7 +230,7 @@ fn sessions_are_made_renewed_and_ended() {
     let (status, renewed, _) = ask(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
     assert!(status == 200 && renewed.contains(&id) && renewed.contains(r#""TTL":"15s""#), "{renewed}");
     assert_eq!(ask(&mut world, conn, &format!("PUT /v1/session/destroy/{id}"), "").1, "true");
-    world.now.0 += SECOND; // A renewal waits a moment for others.
+    world.now.0 += SECOND; // Renewals are batched after a short delay.
     assert_eq!(ask(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "").0, 404);
     assert!(!ask(&mut world, conn, "GET /v1/kv/l", "").1.contains("Session"));
 }

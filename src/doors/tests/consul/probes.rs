@@ -1,4 +1,4 @@
-//! The keeper within a real edge, whose probes are the test's to answer.
+//! Tests of the `Keeper` in a real edge stage. The tests supply the probe results.
 
 use quorate_base::ConnId;
 use quorate_doors::probe::{Event, Probe, Step};
@@ -22,7 +22,7 @@ fn status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
     [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap().to_owned()).into()
 }
 
-/// Lets time go by in small steps. Returns what was begun to be probed, but for whether hosts answer.
+/// Advances time in small steps. Returns the probes that started, except host probes.
 fn wait(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
     for _ in 0..10 * seconds {
         world.now.0 += SECOND / 10;
@@ -63,7 +63,7 @@ fn a_check_is_probed_every_interval_and_its_findings_are_written() {
     assert_eq!(status(&mut world, conn, "c").0, "passing");
 }
 
-/// It stayed as the client had said for a minute: what was found had been told once already.
+/// Regression: the client's status stayed for a minute, because the server had already written the same result once.
 #[test]
 fn what_a_client_says_of_a_probed_check_holds_until_the_next_finding() {
     let mut world = world();

@@ -1,4 +1,4 @@
-//! Prepared queries, events, coordinates, and what operators ask.
+//! Tests of prepared queries, events, coordinates and the operator endpoints.
 
 use quorate_wire::pattern;
 
@@ -8,7 +8,7 @@ fn json(text: &str) -> serde_json::Value {
     serde_json::from_str(text).unwrap_or_else(|_| panic!("no JSON: {text}"))
 }
 
-/// Nodes `a`, `b` and `c` with an instance of `web` each; that of `c` does not work.
+/// Registers an instance of `web` on the nodes `a`, `b` and `c`. The one on `c` is critical.
 fn webs(world: &mut World, conn: ConnId) {
     for (node, tag, status) in [("a", "eu", "passing"), ("b", "us", "warning"), ("c", "eu", "critical")] {
         let body = format!(
@@ -136,7 +136,7 @@ fn operators_see_the_servers_and_change_them() {
         json(&ask(&mut world, conn, "GET /v1/operator/raft/configuration", "").1)["Servers"][0]["ID"].clone();
     let remove = format!("DELETE /v1/operator/raft/peer?id={} HTTP/1.1\r\n\r\n", id.as_str().unwrap());
     world.bytes(conn, remove.as_bytes());
-    world.settle(); // The leader is asked, and nobody knows what has become of it.
+    world.settle(); // The request goes to the leader, and its outcome is unknown.
     assert_eq!(parse(&heard(&mut world, conn)).1, "leadership lost while committing log");
     let mut run = |request: &str, body: &str| ask(&mut world, conn, request, body);
     let servers = json(&run("GET /v1/operator/raft/configuration", "").1);
@@ -158,7 +158,7 @@ fn operators_see_the_servers_and_change_them() {
     assert_eq!(run("GET /v1/kv/a?ns=x", "").0, 400);
 }
 
-/// The first host's answer went to all who waited: an empty list, if the event was for another.
+/// Regression: all waiting hosts received the first host's response, which lacked events meant for the others.
 #[test]
 fn each_host_that_waits_for_events_gets_its_own() {
     let mut world = world();
@@ -197,7 +197,7 @@ fn each_host_that_waits_for_its_service_hears_of_its_own() {
     assert_eq!(heard(&mut world, here), "");
 }
 
-/// A node stood still for seconds: each request compiled all patterns again, however large they were.
+/// Regression: every request compiled all patterns again, without a size limit, and stalled the node for seconds.
 #[test]
 fn patterns_have_a_bound_and_are_compiled_once() {
     let mut world = world();

@@ -1,4 +1,4 @@
-//! Every request with every right: each line of `ROUTES` is tried by somebody who may do everything but one kind of thing.
+//! Tests every route against every permission, with tokens that lack exactly one resource type.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use quorate_wire::pattern;
 use super::{config, connect, guarded, heard, parse};
 use crate::world::World;
 
-/// The secret of whoever is tried.
+/// The secret of the token under test.
 const TRIED: &str = "11111111-1111-1111-1111-111111111111";
 
 /// The secret of another token, which a prepared query holds, too.
@@ -21,7 +21,7 @@ const OTHER: &str = "22222222-2222-2222-2222-222222222222";
 
 const COORDINATE: &str = r#"{"Node":"node-1","Coord":{"Vec":[1,0,0,0,0,0,0,0]}}"#;
 
-/// What is asked behind a route's path, and the body. In both, names in braces are what `Stage` has made.
+/// An example argument and body for each route. Names in braces are replaced by the ids of records that `Stage` creates.
 const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/", "app/a", ""),
     ("PUT", "/v1/kv/", "app/a", "new"),
@@ -83,7 +83,7 @@ const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/operator/autopilot/configuration", "", "{}"),
 ];
 
-/// What a request shows or changes besides what its line says.
+/// The resource types that a route needs in addition to the one in `ROUTES`.
 const ALSO: &[(&str, &[On])] = &[
     ("/v1/health/", &[On::Node, On::Service]),
     ("/v1/catalog/service/", &[On::Node]),
@@ -91,7 +91,7 @@ const ALSO: &[(&str, &[On])] = &[
     ("/v1/catalog/node-services/", &[On::Service]),
 ];
 
-/// Somebody who may do this much, in a world that is always the same.
+/// A fixed catalog, and a token with the given rules.
 struct Stage {
     world: World,
     conn: ConnId,
@@ -135,16 +135,16 @@ impl Stage {
             format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
         self.world.bytes(self.conn, format!("{head}{body}").as_bytes());
         self.world.settle();
-        self.world.now.0 += 1_000_000_000; // A renewal waits a moment for others.
+        self.world.now.0 += 1_000_000_000; // Renewals are batched after a short delay.
         self.world.settle();
         let (status, body, _) = parse(&String::from_utf8_lossy(&self.world.take_bytes(self.conn)));
         (status, body)
     }
 
-    /// The route's example, asked by whom this stage is about.
+    /// Sends the route's example with a token that has `rules`.
     fn play(rules: &str, route: &Route) -> (u16, String) {
         let (status, answer) = Stage::play_raw(rules, route);
-        // Only callers who may write see secrets. The hash covers the rules that are being tried.
+        // Only callers who may write ACLs see secrets. The hash covers the rules under test.
         let unlike = regex::Regex::new(r#""(SecretID|Token|Hash)":"[^"]*""#).unwrap();
         // A snapshot holds the rules themselves.
         let answer = if route.path == "/v1/snapshot" { "" } else { &answer };
@@ -173,7 +173,7 @@ fn with_token(name: &str, token: &str) -> String {
     serde_json::json!({ "Name": name, "Token": token, "Service": { "Service": "web" } }).to_string()
 }
 
-/// One word on everything, but for one kind of thing.
+/// Rules that grant the access level `word` on all resource types except `missing`.
 fn all_but(missing: On, word: &str) -> String {
     let rule = |on: On| match on.has_names() {
         true => format!("{}_prefix \"\" {{ policy = \"{word}\" }}\n", on.word()),
@@ -191,7 +191,7 @@ fn every_request_needs_the_right_of_its_line_and_no_other() {
         let also = ALSO.iter().filter(|(path, _)| shows(path)).flat_map(|(_, also)| *also);
         let needs: Vec<On> = also.copied().chain([on]).filter(|on| *on != On::Nothing).collect();
         let whole = Stage::play(&all_but(On::Nothing, "write"), route);
-        // There are no auth methods and no keys, and one server alone has nobody to make way for.
+        // Some routes fail anyway: there are no auth methods, no keyring and no second server.
         let is_absent = whole.1.starts_with("this server has no")
             || ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/", "/v1/agent/token/"]
                 .iter()
@@ -272,7 +272,7 @@ fn tokens(body: &str) -> Vec<String> {
     all.iter().map(|query| query["Token"].as_str().unwrap().into()).collect()
 }
 
-/// The token of a prepared query was shown to all callers who could read the query. Often that is a management token.
+/// Regression: a prepared query's token, often a management token, was shown to all callers who could read the query.
 #[test]
 fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
     let mut stage = Stage::new("query_prefix \"\" { policy = \"read\" }");
@@ -293,7 +293,7 @@ fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
         assert_eq!(get(TRIED), vec!["<hidden>"; all.len()], "{path}");
     }
 
-    // Both wait for the same news.
+    // Both callers block on the same query.
     let conns = [(2, TRIED), (3, "root")].map(|(slot, token)| {
         let conn = connect(&mut stage.world, slot);
         let mut get = |query: &str| {
@@ -321,7 +321,7 @@ fn a_prepared_query_without_a_name_is_known_by_its_id_alone() {
     assert_eq!(stage.ask(TRIED, "GET /v1/query", "").1, "[]");
     assert_eq!(tokens(&stage.ask(TRIED, &format!("GET /v1/query/{id}"), "").1), ["<hidden>"]);
     assert_eq!(stage.ask(TRIED, &format!("GET /v1/query/{id}/explain"), "").0, 403);
-    // A template without a name would answer for all names.
+    // A template without a name would match all names.
     let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
     let built = pattern::built();
     assert_eq!(stage.ask(TRIED, "POST /v1/query", template).0, 403);

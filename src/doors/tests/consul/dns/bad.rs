@@ -1,4 +1,4 @@
-//! What nobody should send.
+//! Tests with malformed and abusive DNS messages.
 
 use quorate_doors::consul::dns::question::HEADER;
 
@@ -8,7 +8,7 @@ fn read(bytes: &[u8]) -> Result<Question, Unread> {
     Question::read(bytes, true, &Config::default())
 }
 
-/// A header with so many questions, and records of the three other sections.
+/// A header with these record counts for the four sections.
 fn head(flags: [u8; 2], counts: [u8; 4]) -> Vec<u8> {
     let [questions, answers, authority, additional] = counts;
     vec![7, 9, flags[0], flags[1], 0, questions, 0, answers, 0, authority, 0, additional]
@@ -36,7 +36,7 @@ fn a_message_without_a_whole_header_gets_no_answer() {
     for length in 0..HEADER {
         assert_eq!(read(&whole[..length]).unwrap_err(), Unread::Silence);
     }
-    // An answer to an answer could go on for ever.
+    // Answering a response could start an endless loop.
     assert_eq!(read(&[&head([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(), Unread::Silence);
 }
 
@@ -52,9 +52,9 @@ fn there_is_one_question_and_it_is_whole() {
 fn names_end_and_have_their_bounds() {
     let of = |name: &[u8]| message([1, 0, 0, 0], &[name, A_IN]);
     let label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
-    is_refused(&of(&[0xc0, 12]), Rcode::FORMERR); // Points to itself;
-    is_refused(&of(&[0xc0, 14, 0xc0, 12]), Rcode::FORMERR); // ahead, and back;
-    is_refused(&of(&[1, b'a', 0xc0, 12]), Rcode::FORMERR); // and gets longer each time.
+    is_refused(&of(&[0xc0, 12]), Rcode::FORMERR); // A pointer to itself.
+    is_refused(&of(&[0xc0, 14, 0xc0, 12]), Rcode::FORMERR); // Two pointers in a loop.
+    is_refused(&of(&[1, b'a', 0xc0, 12]), Rcode::FORMERR); // A loop that lengthens the name.
     assert!(read(&of(&[label(63), vec![0]].concat())).is_ok());
     is_refused(&of(&[label(64), vec![0]].concat()), Rcode::FORMERR);
     let long = |last| of(&[label(63).repeat(3), label(last), vec![0]].concat());
@@ -68,12 +68,12 @@ fn what_stands_behind_the_question_is_one_record_of_the_asker() {
     is_refused(&message([1, 0, 0, 2], &[NAME, A_IN, OPT, OPT]), Rcode::FORMERR);
     is_refused(&message([1, 0, 0, 1], &[NAME, A_IN]), Rcode::FORMERR);
     is_refused(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[9]]), Rcode::FORMERR);
-    // An option that is longer than all of them.
+    // An option that is longer than its record.
     is_refused(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[4, 0, 8, 0, 99]]), Rcode::FORMERR);
     is_refused(&message([1, 9, 0, 0], &[NAME, A_IN]), Rcode::FORMERR);
 }
 
-/// What is said back is short, however much was said.
+/// The echoed EDNS record stays short, however many options the query has.
 #[test]
 fn an_asker_s_network_is_told_once() {
     let subnet = [0, 8, 0, 7, 0, 1, 24, 9, 10, 0, 1];

@@ -1,4 +1,4 @@
-//! The door within a real edge stage, before a real catalog.
+//! Tests of the DNS door with a real edge stage and a real catalog.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::world::World;
 
 const RATE: usize = 200;
 
-/// As the tests of whole edges have it.
+/// The DNS door that tests of the edge stage use.
 pub fn door() -> Dns {
     let recursors = vec!["192.0.2.1:53".parse().unwrap(), "192.0.2.2:53".parse().unwrap()];
     let service_ttls = vec![("*".into(), 1), ("we*".into(), 2), ("web".into(), 3)];
@@ -40,7 +40,7 @@ fn code(bytes: &[u8]) -> Rcode {
     Message::from_octets(bytes).unwrap().header().rcode()
 }
 
-/// Its answers and their time to live, as text.
+/// The TTL and data of each answer record, as text.
 fn answers(bytes: &[u8]) -> Vec<String> {
     let message = Message::from_octets(bytes).unwrap();
     let rows = message.answer().unwrap().map(|row| row.unwrap().to_record::<AllRecordData<_, _>>());
@@ -191,7 +191,7 @@ fn connections_have_their_answers_in_order_and_end_when_they_are_silent() {
     let (first, second) = rest.split_at(u16::from_be_bytes(*length).into());
     assert_eq!((answers(first).len(), answers(&second[2..])), (2, vec!["0 10.0.0.2".into()]));
 
-    // A byte every five seconds is no question.
+    // Sending a byte every five seconds does not keep a connection open.
     let slow = world.connect_to(4, LISTENER);
     for byte in &all[..2] {
         assert!(!world.net.closed.contains(&slow));
@@ -215,7 +215,7 @@ fn other_names_are_asked_for_elsewhere_in_number_and_time_bounded() {
     let [(server, question)] = &asked[..] else { panic!("{asked:?}") };
     assert_eq!((server.to_string(), &question[2..]), ("192.0.2.1:53".into(), &foreign[2..]));
 
-    // Somebody else's word, or one about something else, counts for nothing.
+    // Responses from another address or to another question are ignored.
     let mut answer = question.clone();
     answer[2] |= 0x80;
     let mut other = bytes("example.org", Rtype::A);
@@ -231,7 +231,7 @@ fn other_names_are_asked_for_elsewhere_in_number_and_time_bounded() {
     answer[..2].copy_from_slice(&foreign[..2]);
     assert_eq!(told, [(client(1), answer)]);
 
-    // Nobody answers: two seconds for each of the two.
+    // Both recursors time out, after two seconds each.
     let all: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), foreign.clone())).collect();
     let mut failed = send(&mut world, LISTENER, &all);
     let asked = failed.extract_if(.., |(to, _)| to.port() == 53);
@@ -266,7 +266,7 @@ fn a_service_at_a_host_elsewhere_is_told_with_its_addresses() {
         (client(1), vec!["3 db.example.com.".into(), "3 10.7.7.7".into()])
     );
 
-    // Nobody knows it.
+    // No recursor resolves the name.
     send(&mut world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::A))]);
     for _ in 0..2 {
         world.now.0 += 2_000_000_000;

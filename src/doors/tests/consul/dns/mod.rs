@@ -26,7 +26,7 @@ fn question(name: &str, rtype: Rtype, size: Option<u16>) -> Question {
     Question::read(&builder.finish(), true, &Config::default()).unwrap()
 }
 
-/// The answer's code and records, a section behind the other.
+/// Returns the response's code and its records, section by section.
 fn told(question: &Question, found: &Found<'_>) -> (Rcode, Vec<String>) {
     let bytes = answer(question, found, &Config::default(), 7);
     assert!(bytes.len() <= usize::from(question.datagram.unwrap()));
