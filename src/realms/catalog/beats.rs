@@ -1,8 +1,7 @@
-//! Who must be heard from: checks that their owners refresh, and servers. And checks that may be critical only for so long.
+//! Timers for TTL checks, for server heartbeats, and for deregistering services that stay critical.
 //!
-//! A sign of life reaches the leader's timer and nothing else (`Realm::touch`): the log has none of it. Each timer has a number
-//! of its own in the table, and a new one whenever it is started anew, so that a command which says that one has run out is
-//! void if somebody was faster.
+//! A heartbeat only resets the leader's timer (`Realm::touch`) and is not logged. A timer gets a new number whenever a command
+//! restarts it. An expiry names that number, so it has no effect if a restart was applied first.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
@@ -15,10 +14,11 @@ use super::work::Done;
 use super::{Catalog, SERVERS, State, numbered};
 use crate::{Effects, Flow};
 
-/// So long a server lives without being heard from.
+/// A server counts as dead after this time without a heartbeat.
 const SERVER: Nanos = Nanos(800_000_000);
 
-/// What becomes of whoever is not heard from: the check is critical, its service goes, the server is none.
+/// The kinds of timers. On expiry, `Refresh` makes a check critical, `Grace` deregisters its service, and `Server` marks a server
+/// as dead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Beat {
     Refresh,
@@ -33,12 +33,12 @@ fn place(beat: Beat, node: &str, check: &str) -> Vec<u8> {
 }
 
 impl State {
-    /// The timer of a check that has been refreshed in time so far.
+    /// The timer of a TTL check that has not expired.
     pub fn refresh_timer(&self, node: &str, check: &str) -> Option<u64> {
         numbered::get(self.table(Place::Beats), &place(Beat::Refresh, node, check))
     }
 
-    /// That of a server that lives.
+    /// The timer of a live server.
     pub fn server_timer(&self, node: &str) -> Option<u64> {
         numbered::get(self.table(Place::Beats), &place(Beat::Server, node, ""))
     }
@@ -62,7 +62,7 @@ impl Catalog {
         }
     }
 
-    /// From now on its owner has its whole time again.
+    /// Restarts a check's TTL.
     pub(super) fn await_refresh(&mut self, node: &str, check: &Check<'_>) {
         let place = place(Beat::Refresh, node, check.id);
         match check.ttl {
@@ -71,7 +71,7 @@ impl Catalog {
         }
     }
 
-    /// It is critical for too long one day, or not any more.
+    /// Starts the deregistration timer when a check turns critical, and stops it when the check recovers.
     pub(super) fn bear(&mut self, node: &str, check: &Check<'_>) {
         let place = place(Beat::Grace, node, check.id);
         if check.status != CRITICAL || check.grace == 0 || check.service.is_empty() {
@@ -87,7 +87,7 @@ impl Catalog {
         }
     }
 
-    /// A server has come. Its service is its door's to register.
+    /// Starts a server's heartbeat timer. The door registers the server's service separately.
     pub(super) fn greet(&mut self, node: &str) -> Done {
         if self.state.node(node).is_none() {
             return Err("Missing node registration".into());
@@ -104,7 +104,7 @@ impl Catalog {
         }
     }
 
-    /// See `ops::MISSED`: the number of the timer that has run out.
+    /// Applies `ops::MISSED`. The payload is the expired timer's number.
     pub(super) fn miss(&mut self, payload: &[u8], effects: &mut Effects) -> Flow {
         let number = Fields(payload).number();
         let found = number.and_then(|number| numbered::key_of(self.state.table(Place::Beats), number));
@@ -134,11 +134,11 @@ impl Catalog {
             "" => "TTL expired".into(),
             last => format!("TTL expired (last output before timeout follows): {last}"),
         };
-        // Nothing that it is made of is new, so nothing refuses it.
+        // This cannot fail, because the check, its node and its service exist.
         let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old });
     }
 
-    /// Timers are no state: see `Realm::rebuild`.
+    /// Recreates the timers from the table, since snapshots do not hold them. See `Realm::rebuild`.
     pub(super) fn rebuild_beats(&mut self) {
         for (number, place) in numbered::all(self.state.table(Place::Beats)) {
             let Some((beat, names)) = place.split_first() else { continue };

@@ -1,4 +1,4 @@
-//! What hosts tell each other: where they are, and events. And what operators have set.
+//! Network coordinates, user events and the autopilot configuration.
 
 use super::Catalog;
 use super::ops::Verb;
@@ -6,11 +6,11 @@ use super::records::{Coordinate, Event, Setting};
 use super::tables::{Place, key};
 use super::topics::Topic;
 
-/// Older ones are forgotten.
+/// The number of events retained.
 const EVENTS: u64 = 256;
 
 impl Catalog {
-    /// Of a node that nobody knows it means nothing.
+    /// Sets a node's coordinate. An unknown node is ignored.
     pub(super) fn locate(&mut self, asked: Coordinate<'_>) {
         let Some(node) = self.state.node(asked.node) else { return };
         let old = self.state.coordinate(asked.node);

@@ -1,5 +1,5 @@
-//! Keys that are deleted when their time is over, unless they are written again: never earlier, and by the cluster's time, which
-//! goes on under the next leader.
+//! Keys with a TTL. A key is deleted when its TTL expires, and never earlier, unless it is written again. TTLs use the cluster's
+//! time, which continues across leader changes.
 
 use quorate_base::Nanos;
 
@@ -12,7 +12,7 @@ impl Catalog {
         numbered::set(self.state.table_mut(Place::Fading), key, at);
     }
 
-    /// The next key whose time is over. False: there is none.
+    /// Deletes the next expired key. Returns false if there is none.
     pub(super) fn fade_first(&mut self) -> bool {
         self.fading = false;
         let fading = self.state.table_mut(Place::Fading);
@@ -24,7 +24,7 @@ impl Catalog {
         true
     }
 
-    /// When the leader has to say something of them.
+    /// When the leader must propose the next `FADE`.
     pub(super) fn fades_at(&self) -> Nanos {
         let fading = self.state.table(Place::Fading);
         match self.fading || fading.is_empty() {

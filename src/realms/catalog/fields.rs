@@ -1,7 +1,7 @@
-//! How records, commands and replies lie in bytes: fields one behind the other, numbers of eight bytes, texts behind their
-//! lengths. Whoever reads knows what comes; more fields may follow in later releases.
+//! The encoding of records, commands and replies: a sequence of untagged fields. Numbers take eight bytes, and strings have a
+//! length prefix. Later releases may append fields.
 
-/// What is left to be read.
+/// A decoder over the remaining bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fields<'a>(pub &'a [u8]);
 

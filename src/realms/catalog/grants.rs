@@ -1,4 +1,4 @@
-//! Where rights come from: policies, roles and tokens.
+//! Policies, roles and tokens. "Grant" is the common term for all three.
 
 use std::ops::Bound;
 
@@ -26,7 +26,7 @@ impl Kind {
     }
 }
 
-/// A token that ends lives between these, in milliseconds.
+/// The permitted lifetime of an expiring token, in milliseconds.
 const SPAN: std::ops::RangeInclusive<u64> = 60_000..=86_400_000;
 
 fn place(kind: Kind, name: &[u8]) -> Vec<u8> {
@@ -38,12 +38,12 @@ impl State {
         self.table(Place::Grants).get(&place(kind, id)).and_then(Grant::open)
     }
 
-    /// A token, by its secret, or what has this name.
+    /// Finds a token by its secret, or a policy or role by its name.
     pub fn grant_named(&self, kind: Kind, name: &str) -> Option<Id> {
         self.table(Place::GrantNames).get(&place(kind, name.as_bytes()))?.try_into().ok()
     }
 
-    /// In the order of their ids.
+    /// All grants of one kind, ordered by id.
     pub fn grants(&self, kind: Kind) -> impl Iterator<Item = (Id, Grant<'_>)> {
         let all = self.table(Place::Grants).ascend(Bound::Included(&[kind as u8]));
         all.map(|(key, record)| (key.to_vec(), record))
@@ -61,7 +61,7 @@ impl State {
         names
     }
 
-    /// The token whose id begins so.
+    /// The token whose id starts with `half`.
     pub(super) fn token_from(&self, half: &[u8; 8]) -> Option<(Id, Grant<'_>)> {
         let start = place(Kind::Token, half);
         let (found, record) = self.table(Place::Grants).first_from(&start)?;
@@ -69,7 +69,7 @@ impl State {
         Some((id, Grant::open(record)?))
     }
 
-    /// Timers know sessions and tokens by the first half of their ids. Whether one has this one's.
+    /// Whether a session or token shares the first half of this id, which identifies its timer.
     pub(super) fn has_half(&self, id: &Id) -> bool {
         let half = id.first_chunk().expect("an id has 16 bytes");
         let session = self.table(Place::Sessions).first_from(half);
@@ -78,7 +78,7 @@ impl State {
 }
 
 impl Catalog {
-    /// Or what gives them rights.
+    /// Whether any token, policy or role exists.
     pub fn has_tokens(&self) -> bool {
         !self.state.table(Place::Grants).is_empty()
     }
@@ -137,7 +137,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Whoever has it has it no more: what is gone gives no rights.
+    /// Deletes a grant. Links to it remain, but confer no permissions.
     pub(super) fn drop_grant(&mut self, kind: Kind, id: &Id) {
         let Some(old) = self.state.grant(kind, id) else { return };
         let name = place(kind, old.name.as_bytes());

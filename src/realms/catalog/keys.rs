@@ -1,7 +1,7 @@
-//! The KV store: keys with flags, which sessions can hold.
+//! The key-value store, with flags and session locks.
 //!
-//! A lock's count never falls while its key lives, so that key, count and session fence: Consul's begins anew with each
-//! plain write.
+//! A key's `LockIndex` never decreases while the key exists, so key, index and session form a fencing token. Consul resets it on
+//! every plain write.
 
 use quorate_base::planted::{self, Bug};
 
@@ -12,10 +12,10 @@ use super::topics::{Notice, Topic};
 use super::work::{Done, Step};
 use super::{Catalog, numbered, refusals};
 
-/// Deletions that are remembered, each in two records: whoever lists keys below a prefix is told of the last one there.
+/// The size limit of the tombstone table, at two records each. Tombstones let a prefix's index reflect deletions.
 const GRAVES: u64 = 2 * 4096;
 
-/// Where a deletion is remembered.
+/// The key of a tombstone.
 pub(super) fn grave(key: &[u8], is_tree: bool) -> Vec<u8> {
     [if is_tree { b"t" } else { b"k" }, key].concat()
 }
@@ -29,7 +29,7 @@ impl Catalog {
         let modified = old.map(|old| old.modify);
         let done = match verb {
             Verb::Set => true,
-            // 0: only if there is none.
+            // Index 0 requires that the key does not exist.
             Verb::Cas => modified.unwrap_or(0) == asked.modify || planted::is(Bug::SwapBlindly),
             Verb::Lock => return self.lock(key, asked, reports),
             Verb::Unlock => {
@@ -61,7 +61,7 @@ impl Catalog {
                 }
                 return Ok(true);
             }
-            _ => return Ok(false), // Those that only read are done by `look`.
+            _ => return Ok(false), // `look` handles the read-only verbs.
         };
         if done {
             let holder = old.and_then(|old| old.session);
@@ -89,7 +89,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Writes a key, unless it is so already.
+    /// Writes a key, unless that would change nothing.
     fn put_key(&mut self, key: &[u8], asked: Entry<'_>, session: Option<Id>) {
         let index = self.work.index;
         let old = self.state.entry(key);
@@ -114,7 +114,7 @@ impl Catalog {
         self.tell(Notice::Key(key));
     }
 
-    /// The key goes from one holder to another.
+    /// Updates the `Held` index when a key's lock holder changes.
     fn hold(&mut self, key: &[u8], before: Option<Id>, session: Option<Id>) {
         if before == session {
             return;
@@ -128,7 +128,7 @@ impl Catalog {
         }
     }
 
-    /// `buries`: it leaves a trace of its own, and those who wait for it hear of it.
+    /// Deletes a key. With `buries`, also records a tombstone and wakes queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], buries: bool) {
         let Some(old) = self.state.entry(key) else { return };
         let holder = old.session;
@@ -141,7 +141,7 @@ impl Catalog {
         }
     }
 
-    /// `is_tree`: with all that began so.
+    /// Records a tombstone for a key or, with `is_tree`, for a prefix.
     fn bury(&mut self, key: &[u8], is_tree: bool) {
         let index = self.work.index;
         let graves = self.state.table_mut(Place::Graves);
@@ -154,7 +154,7 @@ impl Catalog {
         }
     }
 
-    /// The session that held this key has ended.
+    /// Releases or deletes a key whose session has ended, and starts its lock delay.
     pub(super) fn let_go(&mut self, id: &Id, key: &[u8], delay: u64, deletes: bool) {
         if deletes {
             self.remove_key(key, true);
@@ -167,7 +167,7 @@ impl Catalog {
         if delay > 0 {
             let (now, delays) = (self.work.now.0, self.state.table_mut(Place::Delays));
             numbered::set(delays, key, now + delay);
-            // One comes, up to two go: those that nobody has asked for since do not pile up.
+            // Remove up to two expired delays for each new one, so that they do not accumulate.
             for _ in 0..2 {
                 match numbered::first(delays) {
                     Some((until, key)) if until <= now => numbered::remove(delays, &key),
@@ -177,7 +177,7 @@ impl Catalog {
         }
     }
 
-    /// Somebody has written the key: it fades no more, and a transaction's reply tells what has become of it.
+    /// After a write, clears the key's TTL and adds the entry to a transaction's results.
     fn wrote(&mut self, key: &[u8], reports: bool) {
         if !self.state.table(Place::Fading).is_empty() {
             numbered::remove(self.state.table_mut(Place::Fading), key);

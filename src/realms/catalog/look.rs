@@ -1,4 +1,4 @@
-//! Operations that only look: within a transaction that writes, and at an edge where none of them does.
+//! Read-only operations. They run in the realm for a writing transaction, and at an edge for a read-only one.
 
 use super::ops::{Found, Op, Verb};
 use super::records::Entry;
@@ -6,7 +6,7 @@ use super::rights::Rights;
 use super::rules::On;
 use super::{State, refusals};
 
-/// Appends what is found and may be read, at most so many keys. `Err`: why the transaction fails.
+/// Appends the results that the caller may read. An error, such as more than `most` keys, fails the transaction.
 pub fn look(
     state: &State,
     rights: &Rights<'_>,

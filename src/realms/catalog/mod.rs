@@ -1,26 +1,24 @@
-//! The catalog: nodes, services, checks, sessions and keys, as Consul's clients know them.
+//! The catalog realm: Consul's nodes, services, checks, sessions and keys. [`Catalog`] applies commands and [`State`] serves
+//! reads.
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
-//! | `tables` | which tables there are: a line for each |
-//! | `records` | what lies in them |
-//! | `topics` | what readers wait for, and what wakes whom |
-//! | `ops` | what can be done, and how that lies in commands |
-//! | `work` | a command being carried out, in turns |
-//! | `keys`, `sessions`, `nodes`, `services` | what each operation does |
-//! | `queries`, `events` | the same of prepared queries, of events and of where nodes are |
-//! | `fading` | keys that are deleted when their time is over |
-//! | `restore` | the whole catalog from elsewhere |
+//! | `tables`, `records`, `fields` | the tables, their records and the encoding |
+//! | `state`, `look` | lookups and read-only operations |
+//! | `topics` | change notifications for blocking queries |
+//! | `ops` | commands, operations and replies |
+//! | `work` | executes a command over several turns |
+//! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
+//! | `fading` | keys with a TTL |
+//! | `restore` | restores a Consul snapshot |
 //! | `grants` | policies, roles and tokens |
-//! | `rules`, `rights` | what policies say, and what somebody may do because of that |
-//! | `beats` | checks and servers that must be heard from |
-//! | `owners` | which server looks after which checks |
-//! | `look` | operations that only look |
-//! | `state` | all of it at one moment: whatever is read is read from there |
-//! | `numbered` | keys with numbers by which they go |
-//! | `refusals` | Consul's words |
+//! | `rules`, `rights` | ACL rules and permission checks |
+//! | `beats` | heartbeat timers of checks and servers |
+//! | `owners` | assigns checks to servers |
+//! | `numbered` | a table indexed by key and by number |
+//! | `refusals` | error texts |
 //!
-//! The realm's index is what clients see as `X-Consul-Index`: one higher with each command that changes something.
+//! Clients see the realm's index as `X-Consul-Index`. It grows by one with each command that changes something.
 
 mod beats;
 mod events;
@@ -69,13 +67,13 @@ use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
 /// The first feature level that has this realm.
 pub const LEVEL: u16 = 2;
 
-/// The check that says whether a node's host answers.
+/// The id of the check that reports whether a node's host is reachable.
 pub const HOST: &str = "serfHealth";
 
-/// The service that the servers are.
+/// The service under which the servers register.
 pub const SERVERS: &str = "consul";
 
-/// A query: the state as it is. `WATCHED`: changes are told from there on.
+/// The query for the current state. `WATCHED` also enables change notices from then on.
 pub const STATE: u8 = 1;
 pub const WATCHED: u8 = 2;
 
@@ -85,18 +83,18 @@ pub struct Catalog {
     timers: Timers,
     beats: Timers,
     work: Work,
-    /// The leader has said that the time of keys is over.
+    /// This leader has proposed a `FADE` that has not been applied yet.
     fading: bool,
-    /// Somebody on this node waits for changes, or has.
+    /// A reader on this node has subscribed to changes. The flag is never cleared.
     watched: Cell<bool>,
-    /// The state for readers, until the next command.
+    /// The copy of the state that readers share until the next command.
     view: RefCell<Option<Arc<State>>>,
-    /// For records under way.
+    /// A scratch buffer for encoding records.
     record: Vec<u8>,
 }
 
 impl Catalog {
-    /// What a query gets: the state before any command that is half carried out.
+    /// The state for a reader. It never includes part of a running command.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
         if query == [WATCHED] {
             self.watched.set(true);
@@ -107,7 +105,7 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Goes on with what follows from a command that has no reply to speak of.
+    /// Continues the steps of a command whose reply has no body.
     fn finish(&mut self, effects: &mut Effects) -> Flow {
         let mut left = work::STEPS;
         if !self.follow(&mut left) {
@@ -149,7 +147,7 @@ impl Realm for Catalog {
         Flow::Done
     }
 
-    /// Its readers get the state itself: see `view`.
+    /// Not used: readers get the state itself from `view`.
     fn read_on(&self, _query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         mark.spend(1, 0);
         reply::bare(out, Status::Malformed, self.state.index);
@@ -187,7 +185,7 @@ impl Realm for Catalog {
         Ok(())
     }
 
-    /// Sessions are renewed by commands.
+    /// Resets a heartbeat timer. Sessions are renewed by commands instead.
     fn touch(&mut self, id: u64, now: Nanos) -> bool {
         self.beats.touch(id, now)
     }

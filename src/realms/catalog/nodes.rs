@@ -1,4 +1,4 @@
-//! Nodes, and what goes with them.
+//! Operations on nodes.
 
 use super::ops::{Found, Verb};
 use super::records::{CRITICAL, Node};
@@ -45,7 +45,7 @@ impl Catalog {
             let known = self.state.node_by_id(asked.id).map(|known| known.name.to_string());
             self.check_name(&asked, known.is_none())?;
             if let Some(former) = known.filter(|known| !known.eq_ignore_ascii_case(asked.name)) {
-                self.drop_node(&former); // It has another name now.
+                self.drop_node(&former); // The node was renamed.
             }
         }
         let record = self.state.table(Place::Nodes).get(&key(&[asked.name])).map(<[u8]>::to_vec);
@@ -73,8 +73,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// A name belongs to the node that has it, unless that does not answer any more. `may_adopt`: one without an id may get
-    /// this one.
+    /// Fails if another node with a healthy host holds the name. With `may_adopt`, a node without an id can be taken over.
     fn check_name(&self, asked: &Node<'_>, may_adopt: bool) -> Result<(), Refusal> {
         let Some(holder) =
             self.state.node(asked.name).filter(|holder| !holder.id.eq_ignore_ascii_case(asked.id))
@@ -100,7 +99,7 @@ impl Catalog {
         }
     }
 
-    /// Its services, checks and sessions go in the steps that follow.
+    /// Deletes a node. Later steps delete its services, checks and sessions.
     fn drop_node(&mut self, name: &str) {
         let record = self.state.table(Place::Nodes).get(&key(&[name])).map(<[u8]>::to_vec);
         let Some(node) = record.as_deref().and_then(Node::open) else { return };

@@ -1,5 +1,5 @@
-//! Keys with a number each in one table, found by either: `k` and the key lead to the number, `n`, the number and the key to
-//! nothing. So what is old can go, a little with each write, and no timer is needed.
+//! A table of keys with a number each, indexed both ways: `k KEY` maps to the number, and `n NUMBER KEY` has an empty value. The
+//! order by number lets writes remove the oldest entries a few at a time, without a timer.
 
 use std::ops::Bound;
 
@@ -54,7 +54,7 @@ pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
     Some((u64::from_be_bytes(*number), key.to_vec()))
 }
 
-/// Keys with larger numbers than this one, in their order.
+/// The keys whose number is greater than `than`, ordered by number.
 pub fn after(table: &Table, than: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
     let start = by_number(than.saturating_add(1), b"");
     let all = table.ascend(Bound::Included(&start)).map(|(found, _)| found.to_vec());
@@ -64,7 +64,7 @@ pub fn after(table: &Table, than: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
     })
 }
 
-/// The largest number of all keys that begin so.
+/// The largest number among the keys with this prefix.
 pub fn largest(table: &Table, prefix: &[u8]) -> u64 {
     let prefix = by_key(prefix);
     let all = table.ascend(Bound::Included(&prefix)).take_while(|(key, _)| key.starts_with(&prefix));

@@ -1,35 +1,34 @@
-//! What can be done to the catalog, and how that lies in commands and replies.
+//! The catalog's operations, and their encoding in commands and replies.
 //!
-//! `WRITE` holds operations one behind the other: all are done, or none. Its reply says `NOT_DONE` for one whose condition
-//! did not hold; with `REFUSED` the body holds, for each operation that failed, its number and why, in Consul's words.
-//! With `REPORTS` in front of the operations the conditions count as failures too, and a reply without any holds what the
-//! operations have found: see `Found`.
+//! A `WRITE` holds a sequence of operations. If any fails, all are rolled back: the reply has the flag `REFUSED`, and its body
+//! holds the number and error text of each failed operation. An unmet condition only sets `NOT_DONE`. With the flag `REPORTS`,
+//! unmet conditions are failures too, and a successful reply holds the results: see `Found`.
 //!
-//! Commands carry a token's id. Its secret is only in the one that makes it.
+//! Commands carry a token's id. Only the command that creates a token contains its secret.
 
 use super::fields::{Fields, PutFields};
 use super::grants::Kind;
 use super::records::{Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session, Setting};
 use super::rights::By;
 
-/// `flags u8`, on whose behalf (see `By`), then operations.
+/// Payload: `flags u8`, the caller (see `By`), then operations.
 pub const WRITE: u8 = 1;
-/// Sessions were heard from: for each, on whose behalf, and its id. For each the reply has a byte: 1, and its record behind it;
-/// 0, it is gone; 2, and why that is refused.
+/// Renews sessions. The payload has a caller and an id for each. The reply has a tag for each: 0 if the session does not exist, 1
+/// followed by its record, or 2 followed by a permission error.
 pub const RENEW: u8 = 2;
-/// The leader says that a session or a token has run out: its id, and when it was last heard from. It ends if that is still
-/// true.
+/// The leader expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
 pub const EXPIRE: u8 = 3;
 
-/// Operations gather: whose they are, their number, and they themselves. Number 0 begins anew; `NOT_DONE`: somebody else has.
+/// Stages a slice of a restore. Payload: the restore's id, the slice's number, operations. Slice 0 starts a new restore. The
+/// reply has `NOT_DONE` if another restore has taken over.
 pub const STAGE: u8 = 12;
-/// In place of a number: nothing more comes, and what has come is forgotten.
+/// The slice number that aborts a restore and discards its slices.
 pub const GIVEN_UP: u64 = u64::MAX;
-/// What this one has gathered replaces everything. Behind the id: the highest index that anybody has seen there.
+/// Replaces the catalog with the staged operations. Payload: the restore's id and the snapshot's highest index.
 pub const RESTORE: u8 = 13;
-/// The leader says that the time of keys is over which had one.
+/// The leader deletes the keys whose TTL has expired.
 pub const FADE: u8 = 14;
-/// The leader says that a sign of life is missing: see `beats`.
+/// The leader reports a missed heartbeat: see `beats`.
 pub const MISSED: u8 = 8;
 
 /// Flags of `WRITE`.
@@ -39,8 +38,8 @@ pub const REPORTS: u8 = 1;
 pub const NOT_DONE: u16 = 1;
 pub const REFUSED: u16 = 2;
 
-/// What is done to a thing. The conditions of `Cas` and `DeleteCas` are in its `modify`: when it was last changed, or 0 if
-/// it must not exist.
+/// The action on a record. `Cas` and `DeleteCas` take the expected index from the record's `modify`. For `Cas`, 0 means that the
+/// record must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Verb {
@@ -49,7 +48,7 @@ pub enum Verb {
     Cas,
     Delete,
     DeleteCas,
-    // Of keys only.
+    // The remaining verbs apply only to keys.
     DeleteTree,
     Lock,
     Unlock,
@@ -87,32 +86,32 @@ impl Verb {
 pub enum Op<'a> {
     Key(Verb, &'a [u8], Entry<'a>),
     Node(Verb, Node<'a>),
-    /// On the node of that name.
+    /// Acts on a service of the named node.
     Service(Verb, &'a str, Service<'a>),
     Check(Verb, &'a str, Check<'a>),
-    /// A check's status and output alone.
+    /// Updates only a check's status and output.
     Status(&'a str, Check<'a>),
-    /// The server whose node this is lives, for as long as it is heard from: see `beats`.
+    /// Starts the heartbeat timer of the server on this node: see `beats`.
     Lives(&'a str),
-    /// What this server has found of a check, if it is the one that looks after it: see `owners`.
+    /// A probe result: server, node and check. It is ignored unless the server owns the check: see `owners`.
     Probed(&'a str, &'a str, Check<'a>),
     Open(Id, Session<'a>),
     End(Id),
-    /// Says where a node is.
+    /// Sets a node's network coordinate.
     Locate(Coordinate<'a>),
-    /// `Set` makes one, `Cas` changes one, `Delete` takes it out.
+    /// `Set` creates a prepared query, `Cas` updates one, and `Delete` removes one.
     Query(Verb, Id, Query<'a>),
     Fire(Event<'a>),
     Setting(Verb, Setting<'a>),
-    /// What follows was made and changed at these indexes: of what comes from elsewhere.
+    /// Sets the create and modify indexes for the following operations of a restore.
     At(u64, u64),
-    /// If what came before it was done: the key is deleted after so many nanoseconds, unless it is written again.
+    /// Gives a key a TTL in nanoseconds, if all earlier conditions held. The next write of the key clears it.
     Fades(&'a [u8], u64),
-    /// A node for a host that has none, and that it answers. Anybody may get it who may do something there.
+    /// Registers a client's host with its `serfHealth` check, unless it has a node. This needs no permission of its own.
     Host(Node<'a>, Check<'a>),
-    /// `Cas` makes one, `Set` changes one: a token's name stays.
+    /// `Cas` creates a policy, role or token, and `Set` updates one. A token keeps its secret.
     Grant(Verb, Kind, Id, Grant<'a>),
-    /// Makes a first token, if the last time that this was done is when it says.
+    /// Creates a management token, if the number is the index of the last bootstrap.
     Bootstrap(u64, Id, Grant<'a>),
 }
 
@@ -262,7 +261,7 @@ impl<'a> Op<'a> {
         }
     }
 
-    /// It may make the state larger.
+    /// Whether the operation can make the state larger.
     fn adds(&self) -> bool {
         match self {
             Op::Key(verb, ..)
@@ -279,12 +278,12 @@ impl<'a> Op<'a> {
     }
 }
 
-/// What stands in front of a `WRITE`'s operations: its flags, and on whose behalf they are done.
+/// Decodes the header of a `WRITE`: its flags and its caller.
 pub fn take_head(fields: &mut Fields<'_>) -> Option<(u8, Option<By>)> {
     Some((fields.byte()?, By::take(fields)?))
 }
 
-/// How many answers are due if this command is refused for want of room; 0 if it adds nothing.
+/// The number of replies owed if this command is refused for lack of space. 0 if it cannot grow the state.
 pub fn adds(kind: u8, payload: &[u8]) -> u32 {
     let mut fields = Fields(payload);
     if kind == STAGE {
@@ -303,15 +302,15 @@ fn put_entry(entry: &Entry<'_>, out: &mut Vec<u8>) {
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// What an operation has found or made, as it stands in a reply.
+/// A record in a reply, which an operation has read or written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found<'a> {
     Key(&'a [u8], Entry<'a>),
     Node(Node<'a>),
     Service(Service<'a>),
-    /// Its node, and the service that it belongs to.
+    /// A check with its node's name and its service.
     Check(&'a str, Check<'a>, Service<'a>),
-    /// What its policies and roles are called, each a text; an empty one is gone.
+    /// The last field holds the names of the linked policies and roles. A deleted one has an empty name.
     Grant(Kind, Id, Grant<'a>, &'a [u8]),
 }
 

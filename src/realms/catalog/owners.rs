@@ -1,5 +1,5 @@
-//! Which server looks after which checks: all replicas come to the same, from the servers that live. So what a server has found
-//! of a check counts only if it is that one's at this point of the log, however late the news comes.
+//! Assigns checks to servers. Every replica derives the same assignment from the set of live servers. A probe result counts only
+//! if its server owns the check at that point in the log, so late results are harmless.
 
 use quorate_base::sum::hash128;
 
@@ -12,14 +12,15 @@ use super::{Catalog, HOST, SERVERS, State};
 type Server<'a> = &'a str;
 
 impl State {
-    /// Those that live.
+    /// The live servers.
     pub fn servers(&self) -> Vec<Server<'_>> {
         let all = self.instances(SERVERS).map(|(node, _)| node.name);
         all.filter(|node| self.server_timer(node).is_some()).collect()
     }
 }
 
-/// Who looks after this check: the server on whose host it is, or else the one whose turn it is. Whether a host answers, two see.
+/// The owners of a check: the server on its node, or else one chosen by rendezvous hashing. In the latter case `serfHealth` has
+/// two owners.
 pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Server<'a>>; 2] {
     if let Some(own) = servers.iter().find(|server| server.eq_ignore_ascii_case(node)) {
         return [Some(own), None];
@@ -54,7 +55,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Its host has answered, or is none any more.
+    /// Clears the reports that a host is unreachable, after it has responded or been deleted.
     pub(super) fn trust(&mut self, node: &str) {
         while let Some(doubt) = self.first_below(Place::Doubts, &key(&[node, ""])) {
             self.state.table_mut(Place::Doubts).remove(&doubt);

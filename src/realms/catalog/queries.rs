@@ -1,4 +1,4 @@
-//! Prepared queries: found by their ids, by their names, and, if they are templates, by what a name begins with.
+//! Prepared queries, indexed by id, by name and, for templates, by name prefix.
 
 use super::Catalog;
 use super::ops::Verb;
@@ -8,7 +8,7 @@ use super::tables::Place;
 use super::topics::Topic;
 use super::work::{Done, Refusal};
 
-/// Where it is found, other than by its id.
+/// The query's keys in the index `QueriesBy`.
 fn places(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
     let name = query.name.to_ascii_lowercase();
     let by = |tag: &[u8], rest: &[u8]| [tag, rest].concat();
@@ -78,7 +78,7 @@ impl Catalog {
         self.change(Topic::Queries);
     }
 
-    /// One that ends with this session.
+    /// The first query that is bound to this session.
     pub(super) fn query_of(&self, session: &Id) -> Option<Id> {
         let place = self.first_below(Place::QueriesBy, &[b"s", &session[..]].concat())?;
         place.last_chunk().copied()

@@ -1,25 +1,25 @@
-//! What lies in the tables. The realm knows of each thing what it must relate and compare; all else is a `body`: fields of
-//! the JSON object that clients get, as the door has written them. So the realm need not know what a service can have.
+//! The records in the tables. Only the fields that the realm indexes or compares are typed. The rest is an opaque `body` of JSON
+//! fields written by the door, so the door can add fields without changing the realm.
 
 use super::fields::{Fields, PutFields};
 
-/// A session's id.
+/// The UUID of a session, query or grant.
 pub type Id = [u8; 16];
 
-/// A key of the KV store.
+/// An entry of the key-value store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
     pub create: u64,
     pub modify: u64,
-    /// How often it was locked since it was made: with the session it tells one holder from the next.
+    /// How often the key has been locked. Together with the session it distinguishes successive holders.
     pub lock: u64,
     pub flags: u64,
-    /// Who holds it.
+    /// The session that holds the lock.
     pub session: Option<Id>,
     pub value: &'a [u8],
 }
 
-/// In `lock`: a session's id follows.
+/// This bit of the encoded `lock` means that a session's id follows.
 const HELD: u64 = 1 << 63;
 
 impl<'a> Entry<'a> {
@@ -41,7 +41,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A record of texts and numbers, in the order in which they are named.
+/// Defines a record whose fields are encoded in declaration order.
 macro_rules! record {
     ($(#[$doc:meta])* $Name:ident { $($(#[$field_doc:meta])* $field:ident: $Kind:ident,)* }) => {
         $(#[$doc])*
@@ -74,7 +74,7 @@ macro_rules! record {
                 out.put_text(self.body);
             }
 
-            /// The same but for when it was made and changed.
+            /// Compares all fields except the create and modify indexes.
             pub fn says_the_same(&self, other: &$Name<'_>) -> bool {
                 $(self.$field == other.$field &&)* self.body == other.body
             }
@@ -101,7 +101,7 @@ record! {
     Service {
         id: text,
         name: text,
-        /// An array of JSON.
+        /// A JSON array.
         tags: text,
     }
 }
@@ -111,16 +111,16 @@ record! {
         id: text,
         /// `passing`, `warning` or `critical`.
         status: text,
-        /// The id of its service; empty: it is the node's own.
+        /// The service's id. Empty for a node check.
         service: text,
         output: text,
-        /// Nanoseconds after which it is critical unless it was refreshed; 0: nobody has to refresh it.
+        /// The check turns critical after this many nanoseconds without an update. 0 disables this.
         ttl: number,
-        /// Nanoseconds for which it may be critical before its service goes; 0: for ever.
+        /// The service is deregistered after the check has been critical for this many nanoseconds. 0 disables this.
         grace: number,
-        /// How it is probed, as the door has written it; empty: it is not.
+        /// The probe's settings in the door's format. Empty if the check is not probed.
         probe: text,
-        /// A hash of the tags that its service had: a check that is registered under other ones has changed, as there.
+        /// A hash of the service's tags. As in Consul, registering a check again under other tags counts as a change.
         tags: number,
     }
 }
@@ -128,21 +128,21 @@ record! {
 record! {
     Session {
         node: text,
-        /// When it was last heard from, by the cluster's time.
+        /// The cluster time of the last renewal.
         renewed: number,
-        /// Nanoseconds that it lives without being heard from; 0: for ever.
+        /// The lifetime after a renewal, in nanoseconds. 0 means unlimited.
         span: number,
-        /// Nanoseconds for which nobody gets its locks when it has ended.
+        /// The lock delay: for this many nanoseconds after the session ends, its keys cannot be locked.
         delay: number,
-        /// 1: its keys go with it; 0: they are only let go.
+        /// 1 if the session's keys are deleted when it ends, 0 if they are released.
         deletes: number,
-        /// The ids of checks that it ends with, each a text.
+        /// The encoded ids of the checks that the session depends on.
         checks: bytes,
     }
 }
 
 record! {
-    /// Where a node is, as far as its distance from others tells.
+    /// A node's network coordinate.
     Coordinate {
         node: text,
     }
@@ -152,21 +152,21 @@ record! {
     /// A prepared query.
     Query {
         name: text,
-        /// The id of the session that it ends with; empty: none.
+        /// The id of the session that the query is bound to, or empty.
         session: bytes,
-        /// 1: it answers for all names that begin with its own.
+        /// 1 if the query matches all names that start with its own.
         is_template: number,
     }
 }
 
 record! {
-    /// What operators have set, as they set it.
+    /// The autopilot configuration.
     Setting {
     }
 }
 
 record! {
-    /// What somebody has told all hosts, or those that fit the patterns.
+    /// A user event, addressed to the hosts that match its patterns.
     Event {
         id: bytes,
         name: text,
@@ -184,19 +184,19 @@ impl<'a> Session<'a> {
 }
 
 record! {
-    /// Where rights come from: a policy has rules, a role has policies, a token has all of it and is known by its secret.
+    /// A policy, role or token. A policy has rules, a role also links to policies, and a token also links to roles.
     Grant {
-        /// No other of its kind has it. A token's is its secret.
+        /// Unique within the kind. For a token this is the secret.
         name: text,
-        /// Rules of its own: see `rules`.
+        /// The grant's own encoded rules: see `rules`.
         rules: bytes,
-        /// Ids, one behind the other.
+        /// Concatenated ids.
         policies: bytes,
         roles: bytes,
-        /// By the leader's wall clock, in milliseconds: when it was made and, unless 0, when it ends.
+        /// The times of creation and expiry in milliseconds, by the leader's wall clock. `ends` is 0 without expiry.
         made: number,
         ends: number,
-        /// The same by the cluster's time: nanoseconds that it lives from when on; 0: for ever.
+        /// The lifetime in nanoseconds, counted from the cluster time `since`. 0 means unlimited.
         span: number,
         since: number,
     }
@@ -212,6 +212,6 @@ impl<'a> Grant<'a> {
     }
 }
 
-/// The status of a check that ends sessions and takes its service out of answers.
+/// A check with this status ends its sessions and marks its service as unhealthy.
 pub const CRITICAL: &str = "critical";
 pub const PASSING: &str = "passing";

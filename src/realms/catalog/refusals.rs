@@ -1,11 +1,11 @@
-//! Why something was not done, in the words that Consul's clients compare.
+//! Error texts. Most use Consul's exact wording, because clients match on it.
 
 use super::ops::{Op, Verb};
 use super::records::{Entry, Id};
 use super::rights::ANONYMOUS;
 use super::rules::{Access, On};
 
-/// An id as text.
+/// Formats an id as a UUID.
 pub fn uuid(id: &Id) -> String {
     let hex = |range: std::ops::Range<usize>| {
         id[range].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
@@ -13,7 +13,7 @@ pub fn uuid(id: &Id) -> String {
     [hex(0..4), hex(4..6), hex(6..8), hex(8..10), hex(10..16)].join("-")
 }
 
-/// As Go quotes it.
+/// Quotes a key like Go's `%q`.
 fn quoted(key: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(key))
 }
@@ -77,7 +77,7 @@ pub(super) fn check_index(key: &[u8], old: Option<Entry<'_>>, index: u64) -> Res
     Err(format!("failed index check for key {key}, current modify index {} != {index}", old.modify))
 }
 
-/// What a transaction says where an operation alone would say `false`.
+/// A transaction's error for an unmet condition. Outside a transaction the response would be `false`.
 pub(super) fn stale(op: &Op<'_>) -> String {
     let verb = |verb: &Verb| if *verb == Verb::DeleteCas { "delete" } else { "set" };
     match op {

@@ -1,5 +1,5 @@
-//! The whole catalog from elsewhere: operations that make it gather in a table of their own, and take the place of all that
-//! there was with one command. Its readers see the state before it until it is through.
+//! Restores the catalog from a Consul snapshot. Operations are staged in a separate table, and one command then rebuilds the
+//! catalog from them. Readers see the old state until that command ends.
 
 use quorate_state::{Table, Timers};
 
@@ -15,10 +15,10 @@ use super::{Catalog, HOST, SERVERS, State};
 use crate::reply::{self, Status};
 use crate::{Effects, Flow, Stamp};
 
-/// Where the id lies of whoever gathers operations.
+/// The key that holds the id of the current restore.
 const WHO: &[u8] = b"w";
 
-/// Operations that put this cluster's servers back.
+/// Operations that register this cluster's servers again.
 fn servers(state: &State) -> Vec<u8> {
     let mut ops = Vec::new();
     for (node, service) in state.instances(SERVERS).filter(|(_, service)| service.id == SERVERS) {
@@ -36,7 +36,7 @@ fn servers(state: &State) -> Vec<u8> {
     ops
 }
 
-/// Operations that put back what every catalog has of rights, unless the new one has it.
+/// Operations that recreate the built-in policies and the anonymous token, unless the snapshot has them.
 fn built_in(state: &State, index: u64) -> Vec<u8> {
     let mut ops = Vec::new();
     Op::At(0, index).write(&mut ops);
@@ -69,7 +69,7 @@ impl Catalog {
         reply::finish(&mut effects.reply, start, Status::Ok, flags, self.state.index);
     }
 
-    /// See `ops::RESTORE`. `goes_on`: it has begun.
+    /// See `ops::RESTORE`. `goes_on` is true after the first turn.
     pub(super) fn restore_all(&mut self, payload: &[u8], goes_on: bool, effects: &mut Effects) -> Flow {
         let mut fields = Fields(payload);
         let (who, last) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
@@ -80,14 +80,14 @@ impl Catalog {
                 return Flow::Done;
             }
             self.keep_before();
-            // Those that carry on: nobody's index goes back.
+            // The index must not go backwards for the clients of either cluster.
             self.work.restored = self.work.index.max(last.saturating_add(1));
             let servers = servers(&self.state);
             let built_in = built_in(&self.state, self.work.restored);
             let staged = std::mem::take(self.state.table_mut(Place::Staged));
             self.state = State { index: self.state.index, ..State::default() };
             (self.timers, self.beats) = (Timers::default(), Timers::default());
-            // The last one is the first to be taken.
+            // Steps run in reverse order.
             self.work.then(Step::Replay { ops: built_in, at: 0 });
             self.work.then(Step::Staged(staged.into()));
             self.work.then(Step::Replay { ops: servers, at: 0 });
@@ -101,7 +101,7 @@ impl Catalog {
         self.work.changed = true;
         (self.state.topics, self.state.forgotten) = ([index; TOPICS], index);
         if !self.state.grants(Kind::Token).any(|(id, _)| id != ANONYMOUS) {
-            self.state.topics[Topic::Bootstrap as usize] = 0; // Somebody must get a first token.
+            self.state.topics[Topic::Bootstrap as usize] = 0; // Without tokens, a new bootstrap must be possible.
         }
         self.tell(Notice::All);
         self.end(effects);
@@ -109,7 +109,7 @@ impl Catalog {
         Flow::Done
     }
 
-    /// The next operations that were gathered.
+    /// Schedules the next staged slice. Returns false if none is left.
     pub(super) fn take_staged(&mut self, staged: &mut Table) -> bool {
         let Some((key, ops)) = staged.first_from(b"o") else { return false };
         let (key, ops) = (key.to_vec(), ops.to_vec());
@@ -120,7 +120,7 @@ impl Catalog {
         true
     }
 
-    /// One of them. What cannot be done, as a lock of a session that has ended since, is left.
+    /// Applies one restored operation. Failures are ignored, such as a lock whose session no longer exists.
     pub(super) fn replay(&mut self, ops: &[u8], at: &mut usize) -> bool {
         let mut fields = Fields(&ops[*at..]);
         let Some(op) = Op::take(&mut fields) else { return false };
@@ -131,7 +131,7 @@ impl Catalog {
     }
 }
 
-/// The state of a catalog that begins with what another system had.
+/// Builds a catalog offline from another system's data.
 #[derive(Default)]
 pub struct Import {
     catalog: Catalog,
@@ -139,7 +139,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// The next operations that make it.
+    /// Adds a slice of operations.
     pub fn take(&mut self, ops: &[u8]) {
         let mut payload = Vec::new();
         put_stage(&mut payload, 0, self.nth, ops);
@@ -147,7 +147,7 @@ impl Import {
         self.catalog.stage(&payload, &mut Effects::default());
     }
 
-    /// `last`: the highest index that anybody has seen there.
+    /// `last` is the highest index of the source system.
     pub fn finish(mut self, last: u64) -> Catalog {
         let payload = [0, last].map(u64::to_le_bytes).concat();
         let (mut effects, mut goes_on) = (Effects::default(), false);

@@ -1,4 +1,4 @@
-//! Who may do what: the one place where that is decided, for operations in the order of the log, and for whatever is read.
+//! All permission checks: for writes in log order, and for reads.
 
 use std::cell::Cell;
 
@@ -10,33 +10,33 @@ use super::records::{Grant, Id};
 use super::refusals;
 use super::rules::{Access, On, Rule, Word, word_below, word_on};
 
-/// Of whoever shows no token.
+/// The id of the token used for requests without one.
 pub const ANONYMOUS: Id = reserved(2);
 
-/// Ids that nobody can choose.
+/// The id of a built-in record. Clients cannot choose such ids.
 pub const fn reserved(nth: u8) -> Id {
     let mut id = [0; 16];
     id[15] = nth;
     id
 }
 
-/// On whose behalf something is done, where that matters.
+/// The caller of an operation, if ACLs are enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct By {
-    /// Its id, which is no secret.
+    /// The token's accessor id, which is not secret.
     pub token: Id,
-    /// What no rule speaks of is allowed.
+    /// The default policy is `allow`.
     pub is_open: bool,
 }
 
 impl By {
-    /// One byte, and the id behind it unless that is 0.
+    /// Encodes a tag byte and, unless the tag is 0, the token's id.
     pub fn write(by: Option<By>, out: &mut Vec<u8>) {
         out.push(by.map_or(0, |by| 1 + u8::from(by.is_open)));
         out.extend(by.iter().flat_map(|by| by.token));
     }
 
-    /// Inside: `None` where it does not matter.
+    /// Decodes a caller. The inner `None` means that no permissions are checked.
     pub fn take(fields: &mut Fields<'_>) -> Option<Option<By>> {
         Some(match fields.byte()? {
             0 => None,
@@ -45,14 +45,14 @@ impl By {
     }
 }
 
-/// What somebody may do.
+/// A caller's resolved permissions.
 #[derive(Clone, Debug, Default)]
 pub struct Rights<'a> {
-    /// `None`: everything.
+    /// `None` permits everything.
     by: Option<By>,
-    /// Of each policy.
+    /// The encoded rules of the token, its roles and their policies.
     rules: Vec<&'a [u8]>,
-    /// There was something that they may not see.
+    /// Set once `sees` has hidden a row.
     hides: Cell<bool>,
 }
 
@@ -61,10 +61,10 @@ impl Rights<'_> {
         self.rules.iter().flat_map(|rules| Rule::all(rules))
     }
 
-    /// Everything that is done, shown or left out is so because of this.
+    /// Applies the matching rule, or else the default policy. Every permission check ends here.
     fn allow(&self, on: On, access: Access, said: impl FnOnce() -> Option<Word>) -> bool {
         let Some(by) = self.by.filter(|_| on != On::Nothing) else { return true };
-        // Who may give rights has been given that right.
+        // Access to ACLs always needs an explicit rule.
         said().map_or(by.is_open && on != On::Acl, |word| word.allows(access))
     }
 
@@ -72,7 +72,7 @@ impl Rights<'_> {
         self.allow(on, access, || word_on(self.rules(), on, name))
     }
 
-    /// Whether a row about this may be shown. What may not is left out, and remembered.
+    /// Whether the caller may read the resource. A denial is recorded for `has_hidden`.
     pub fn sees(&self, on: On, name: &[u8]) -> bool {
         let sees = self.allows(on, Access::ToRead, name);
         self.hides.set(self.hides.get() || !sees);
@@ -83,12 +83,12 @@ impl Rights<'_> {
         self.hides.get()
     }
 
-    /// `Err`: why it is refused.
+    /// Fails with Consul's error text unless the access is allowed.
     pub fn needs(&self, on: On, access: Access, name: &[u8]) -> Result<(), String> {
         if self.allows(on, access, name) { Ok(()) } else { Err(self.lacks(on, access, name)) }
     }
 
-    /// All keys that begin so may be written.
+    /// Requires write permission on all keys with this prefix.
     fn needs_below(&self, prefix: &[u8]) -> Result<(), String> {
         let (on, access) = (On::Key, Access::ToWrite);
         let allows = self.allow(on, access, || word_below(self.rules(), on, prefix));
@@ -101,7 +101,7 @@ impl Rights<'_> {
 }
 
 impl State {
-    /// `Err`: there is no such token.
+    /// Resolves a caller's permissions. Fails if the token does not exist.
     pub fn rights(&self, by: Option<By>) -> Result<Rights<'_>, String> {
         let mut rights = Rights { by, ..Rights::default() };
         let Some(By { token: id, .. }) = by else { return Ok(rights) };
@@ -115,7 +115,7 @@ impl State {
         Ok(rights)
     }
 
-    /// Whether this may be done. What an operation finds is left out by `look` where it may not be read.
+    /// Authorizes an operation. The results of reads are filtered separately, by `look`.
     pub fn judge(&self, rights: &Rights<'_>, op: &Op<'_>) -> Result<(), String> {
         if rights.by.is_none() {
             return Ok(());
@@ -124,14 +124,14 @@ impl State {
         let is_end = |verb| matches!(verb, Verb::Delete | Verb::DeleteCas);
         match *op {
             Op::Key(Verb::Get | Verb::GetOrEmpty | Verb::GetTree, ..) => Ok(()),
-            // Whether it fails tells something of the key.
+            // The result of these checks reveals information about the key.
             Op::Key(Verb::CheckSession | Verb::CheckIndex, key, _) => {
                 rights.needs(On::Key, Access::ToRead, key)
             }
             Op::Key(Verb::DeleteTree, prefix, _) => rights.needs_below(prefix),
             Op::Key(_, key, _) => rights.needs(On::Key, Access::ToWrite, key),
             _ if op.reads_only() => Ok(()),
-            // Whoever registers a service says again what node it is on.
+            // Registering a service repeats its node. An unchanged node needs no permission.
             Op::Node(Verb::Set, node) if self.node(node.name).is_some_and(|old| old.says_the_same(&node)) => {
                 Ok(())
             }
@@ -140,10 +140,10 @@ impl State {
                 needs(On::Node, renamed.map_or(node.name, |old| old.name))?;
                 needs(On::Node, node.name)
             }
-            // Servers say what they have seen, on behalf of nobody.
+            // Servers submit these without a token.
             Op::Lives(_) | Op::Probed(..) => needs(On::Operator, ""),
             Op::Host(..) => Ok(()),
-            // A node's owner may clear it.
+            // Write permission on a node allows deleting its services and checks.
             Op::Service(verb, node, _) | Op::Check(verb, node, _)
                 if is_end(verb) && needs(On::Node, node).is_ok() =>
             {
@@ -173,13 +173,13 @@ impl State {
             Op::Grant(..) => needs(On::Acl, ""),
             Op::Bootstrap(..) => Ok(()),
             Op::Locate(coordinate) => needs(On::Node, coordinate.node),
-            // Who has no name to go by is known to whoever has made it.
+            // An unnamed query is protected only by its unguessable id.
             Op::Query(_, id, query) => {
                 let old = self.query(&id).map_or("", |old| old.name);
                 let mut names = [old, query.name].into_iter().filter(|name| !name.is_empty());
                 names.try_for_each(|name| needs(On::Query, name))
             }
-            // Routes that lead to these have asked already.
+            // The door has already authorized the requests that produce these.
             Op::Fire(_) | Op::Setting(..) | Op::At(..) | Op::Fades(..) => Ok(()),
         }
     }

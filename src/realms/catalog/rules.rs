@@ -1,18 +1,18 @@
-//! Rules, as policies consist of them: each says a word about one thing, or about all whose names begin in some way.
+//! ACL rules. Each assigns an access level to one resource, or to all resources with a name prefix.
 
 use super::fields::{Fields, PutFields};
 
-/// What rules are about.
+/// A resource type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum On {
-    /// Nothing that anybody would hide.
+    /// Public information that needs no permission.
     Nothing,
-    // As a whole: a rule has no name.
+    // Resources without names.
     Acl,
     Keyring,
     Operator,
-    // By names. An agent has its node's, and so has a session.
+    // Named resources. Agents and sessions use their node's name.
     Agent,
     Event,
     Key,
@@ -37,7 +37,7 @@ impl On {
         On::Session,
     ];
 
-    /// As rules and refusals call it.
+    /// The type's name in policies and error texts.
     pub fn word(self) -> &'static str {
         ["", "acl", "keyring", "operator", "agent", "event", "key", "node", "query", "service", "session"]
             [self as usize]
@@ -48,19 +48,19 @@ impl On {
     }
 }
 
-/// What somebody wants.
+/// The access that a caller requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     ToRead,
     ToWrite,
 }
 
-/// What a rule says, in the order in which one word wins over another.
+/// A rule's access level, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Word {
     Read,
-    /// Of keys: read, and have their names listed.
+    /// For keys only: allows reading and listing.
     List,
     Write,
     Deny,
@@ -79,7 +79,7 @@ impl Word {
 pub struct Rule<'a> {
     pub on: On,
     pub name: &'a [u8],
-    /// It is about this name alone, not about all that begin so.
+    /// The rule matches exactly this name, rather than a prefix.
     pub is_exact: bool,
     pub word: Word,
 }
@@ -90,7 +90,7 @@ impl<'a> Rule<'a> {
         out.put_bytes(self.name);
     }
 
-    /// All that a policy has.
+    /// Decodes a policy's rules.
     pub fn all(rules: &'a [u8]) -> impl Iterator<Item = Rule<'a>> + Clone {
         let mut fields = Fields(rules);
         std::iter::from_fn(move || {
@@ -105,20 +105,19 @@ impl<'a> Rule<'a> {
         self.on == on && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
     }
 
-    /// The same but for their words: only one of them counts.
+    /// Whether both rules match the same resources, so that only one of them takes effect.
     fn is_beside(&self, other: &Rule<'_>) -> bool {
         (self.on, self.name, self.is_exact) == (other.on, other.name, other.is_exact)
     }
 }
 
-/// What is said of this name: by the rule for it alone, else by the one with the longest beginning; where several policies
-/// have that one, by the strictest word.
+/// The access level for a name. An exact rule wins, then the longest prefix. Ties are broken by the precedence of `Word`.
 pub fn word_on<'a>(rules: impl Iterator<Item = Rule<'a>>, on: On, name: &[u8]) -> Option<Word> {
     let fitting = rules.filter(|rule| rule.is_about(on, name));
     fitting.map(|rule| (rule.is_exact, rule.name.len(), rule.word)).max().map(|(_, _, word)| word)
 }
 
-/// What is said of all names that begin so. A tree is written as a whole: one rule below that says less is enough to deny it.
+/// The access level for writing a whole prefix. Any effective rule under the prefix that does not allow writing denies it.
 pub fn word_below<'a>(rules: impl Iterator<Item = Rule<'a>> + Clone, on: On, prefix: &[u8]) -> Option<Word> {
     let mut below = rules.clone().filter(|rule| rule.on == on && rule.name.starts_with(prefix));
     let writes = |rule: &Rule<'a>| {

@@ -1,4 +1,4 @@
-//! Instances of services, and checks of nodes and of services.
+//! Operations on service instances and checks.
 
 use quorate_base::sum::hash64;
 
@@ -63,7 +63,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Lists of nodes wait for their services, too.
+    /// A change to a service also wakes queries on nodes.
     fn change_services(&mut self, node: &str) {
         self.change(Topic::Services);
         self.change(Topic::Nodes);
@@ -82,7 +82,7 @@ impl Catalog {
         self.tell(Notice::Service(&key(&[service.name])));
     }
 
-    /// Its checks go in the steps that follow.
+    /// Deletes a service. Later steps delete its checks.
     pub(super) fn drop_service(&mut self, node: &str, id: &str) {
         let place = key(&[node, id]);
         let record = self.state.table(Place::Services).get(&place).map(<[u8]>::to_vec);
@@ -125,7 +125,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// False: there is no such check.
+    /// Updates a check's status and output. Returns false if the check does not exist.
     pub(super) fn set_status(&mut self, node: &str, asked: Check<'_>) -> Done {
         let record = self.state.table(Place::Checks).get(&key(&[node, asked.id])).map(<[u8]>::to_vec);
         let Some(old) = record.as_deref().and_then(Check::open) else { return Ok(false) };
@@ -133,13 +133,13 @@ impl Catalog {
         Ok(true)
     }
 
-    /// On behalf of whoever owes its next refresh.
+    /// Writes a check for a client and restarts its TTL.
     fn set_check(&mut self, node: &str, asked: Check<'_>) -> Result<(), Refusal> {
         let is_other = |old: Check<'_>| old.status != asked.status;
         let is_news = !asked.probe.is_empty() && self.state.check(node, asked.id).is_some_and(is_other);
         self.put_check(node, asked)?;
         if is_news {
-            self.change(Topic::Probes); // Whoever probes it tells only what it thinks is not known yet.
+            self.change(Topic::Probes); // The probing server writes only changes, so it must learn of this one.
         }
         self.await_refresh(node, &asked);
         Ok(())
@@ -185,12 +185,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// Who waits for what a check says something of wakes.
+    /// Wakes queries on the services that a check affects: its own, or all on the node.
     fn touch_checked(&mut self, node: &str, service: &str) {
         if service.is_empty() {
             return self.work.then(Step::Touch { node: node.into(), from: Vec::new() });
         }
-        // It is gone already where its checks go with it.
+        // The service no longer exists if the check is being deleted with it.
         let name = self.state.service(node, service).map(|service| service.name.to_string());
         if let Some(name) = name {
             self.touch_named(b's', &name);

@@ -1,7 +1,8 @@
-//! Sessions: what holds keys, and ends with its node, with a check, or when nobody has heard from it for its span.
+//! Sessions, which hold locks on keys. A session ends when its node is deleted, one of its checks fails, or it is not renewed in
+//! time.
 //!
-//! That one was heard from is a command, which holds all that have come to an edge within a moment; that its time is over
-//! becomes true by another, which names the renewal that the leader knew. So no acknowledged renewal is forgotten.
+//! Renewals and expiries are both commands. An expiry names the last renewal that the leader knew and has no effect after a newer
+//! one, so an acknowledged renewal is never lost.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
@@ -19,7 +20,7 @@ use super::work::{Done, Step, timer};
 use crate::reply::{self, Status};
 use crate::{Effects, Flow};
 
-/// A session's place among those that end with this check of a node; an empty one: with the node.
+/// The key in `Bound` that ties a session to a check, or to the node if `check` is empty.
 fn bound(node: &str, check: &str, id: &Id) -> Vec<u8> {
     [&key(&[node, check, ""])[..], id].concat()
 }
@@ -64,7 +65,7 @@ impl Catalog {
         self.state.table_mut(Place::Sessions).put(id, &record);
     }
 
-    /// What it held goes with it in the steps that follow.
+    /// Deletes a session. Later steps release its locks and delete its queries.
     pub(super) fn end_session(&mut self, id: &Id) {
         let Some(record) = self.state.table(Place::Sessions).get(id).map(<[u8]>::to_vec) else { return };
         let Some(session) = Session::open(&record) else { return };
@@ -93,7 +94,7 @@ impl Catalog {
                 effects.reply.push(0);
                 continue;
             };
-            // Who may end a session may keep it.
+            // Renewing a session needs the same permission as destroying it.
             let rights = self.state.rights(by);
             if let Err(why) = rights.and_then(|rights| self.state.judge(&rights, &Op::End(id))) {
                 effects.reply.push(2);
@@ -111,7 +112,7 @@ impl Catalog {
 
     fn restart(&mut self, id: &Id, session: &Session<'_>) {
         if session.span > 0 && !self.timers.touch(timer(id), Nanos(session.renewed)) {
-            // Its end was proposed already, and is void.
+            // The expiry was already proposed, but this renewal voids it.
             self.timers.set(timer(id), Nanos(session.span), Nanos(session.renewed));
         }
     }
@@ -135,7 +136,7 @@ impl Catalog {
         self.finish(effects)
     }
 
-    /// The leader's command for a timer that has run out.
+    /// The payload of the `EXPIRE` command for an expired timer.
     pub(super) fn expiry(&self, timer: u64) -> Option<Vec<u8>> {
         let half = timer.to_be_bytes();
         let found = self.state.table(Place::Sessions).first_from(&half);

@@ -1,5 +1,4 @@
-//! The catalog as it is at one moment. Commands change it; a copy of it, which costs next to nothing, answers reads at the
-//! edges, at leisure, while commands go on.
+//! The catalog's state. Commands modify it, while the edges serve reads from cheap immutable copies.
 
 use std::ops::Bound;
 
@@ -15,11 +14,11 @@ use super::topics::{TOPICS, Topic};
 #[derive(Default)]
 pub struct State {
     pub(super) tables: [Table; PLACES],
-    /// Of the last command that changed something.
+    /// The index of the last command that changed anything.
     pub(super) index: u64,
-    /// Of the last change of each fixed topic.
+    /// The index of each fixed topic's last change.
     pub(super) topics: [u64; TOPICS],
-    /// Deletions up to this index are forgotten: no list of keys has a lower one.
+    /// Tombstones up to this index have been discarded, so no key listing reports a lower index.
     pub(super) forgotten: u64,
 }
 
@@ -30,7 +29,7 @@ impl std::fmt::Debug for State {
 }
 
 impl State {
-    /// The same, to be read by anybody.
+    /// A cheap copy that later commands do not affect.
     pub fn view(&self) -> State {
         State { tables: self.tables.each_ref().map(Table::view), ..*self }
     }
@@ -47,12 +46,12 @@ impl State {
         self.index
     }
 
-    /// How many nodes, instances of services, sessions and keys there are.
+    /// The numbers of nodes, service instances, sessions and keys.
     pub fn sizes(&self) -> [u64; 4] {
         [Place::Nodes, Place::Services, Place::Sessions, Place::Keys].map(|place| self.table(place).len())
     }
 
-    /// When it was last changed.
+    /// The index of the topic's last change.
     pub fn changed(&self, topic: Topic) -> u64 {
         self.topics[topic as usize]
     }
@@ -61,13 +60,13 @@ impl State {
         self.named(b's', name).unwrap_or_else(|| self.unknown_service(&[Topic::Nodes, Topic::Services]))
     }
 
-    /// The same for its health.
+    /// The index of the last change to a service's instances or their health.
     pub fn health_changed(&self, name: &str) -> u64 {
         let tables = [Topic::Nodes, Topic::Services, Topic::Checks];
         self.named(b's', name).unwrap_or_else(|| self.unknown_service(&tables))
     }
 
-    /// When the last service ended; as long as none has, when these tables changed.
+    /// The index for a service without instances: the last removal of any service, or else the last change to `tables`.
     fn unknown_service(&self, tables: &[Topic]) -> u64 {
         let changed = || tables.iter().map(|&topic| self.changed(topic)).max().unwrap_or(0);
         Some(self.changed(Topic::ServicesGone)).filter(|&gone| gone > 0).unwrap_or_else(changed)
@@ -82,19 +81,19 @@ impl State {
         found.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// When the last key below a prefix was deleted, as far as that is remembered.
+    /// The index of the last deletion under a prefix. It is at least `forgotten`.
     pub fn deleted_below(&self, prefix: &[u8]) -> u64 {
         let graves = [true, false]
             .map(|is_tree| numbered::largest(self.table(Place::Graves), &grave(prefix, is_tree)));
         graves[0].max(graves[1]).max(self.forgotten)
     }
 
-    /// Deletions up to this index may be forgotten.
+    /// Tombstones up to this index may have been discarded.
     pub fn forgotten(&self) -> u64 {
         self.forgotten
     }
 
-    /// Deletions behind this index, the oldest first: when, what, and whether it was all that began so.
+    /// The deletions after `since`, oldest first: the index, whether it was recursive, and the key or prefix.
     pub fn deletions(&self, since: u64) -> impl Iterator<Item = (u64, bool, Vec<u8>)> {
         numbered::after(self.table(Place::Graves), since).filter_map(|(index, place)| {
             let (tag, key) = place.split_first()?;
@@ -106,7 +105,7 @@ impl State {
         self.table(Place::Keys).get(key).and_then(Entry::open)
     }
 
-    /// How many of its first bytes this key has in common with one that is there.
+    /// The length of the longest prefix that `key` shares with an existing key.
     pub fn shared(&self, key: &[u8]) -> usize {
         let keys = self.table(Place::Keys);
         let (mut most, mut too_many) = (0, key.len() + 1);
@@ -120,7 +119,7 @@ impl State {
         most
     }
 
-    /// Keys below a prefix, from one on.
+    /// The entries under `prefix`, starting at `from`.
     pub fn entries<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -146,7 +145,7 @@ impl State {
         self.table(Place::Nodes).get(&key(&[name])).and_then(Node::open)
     }
 
-    /// In the order of their names.
+    /// All nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
         self.below(Place::Nodes, &[]).filter_map(|(_, record)| Node::open(record))
     }
@@ -177,12 +176,12 @@ impl State {
         self.nodes().flat_map(|node| self.services_of(node.name).map(move |service| (node, service)))
     }
 
-    /// Of a service by its name, in the order of nodes.
+    /// The instances of a service, ordered by node.
     pub fn instances<'a>(&'a self, name: &str) -> impl Iterator<Item = (Node<'a>, Service<'a>)> + use<'a> {
         self.below(Place::Instances, &[name]).filter_map(|(place, _)| self.instance(&place))
     }
 
-    /// The one with this place among the instances.
+    /// Resolves a key of the `Instances` table.
     pub fn instance(&self, place: &[u8]) -> Option<(Node<'_>, Service<'_>)> {
         let names = std::str::from_utf8(place).ok()?;
         let (_, rest) = names.split_once('\0')?;
@@ -198,13 +197,13 @@ impl State {
         self.below(Place::Checks, &[node]).filter_map(|(_, record)| Check::open(record))
     }
 
-    /// Of all nodes, each behind its place, from one on.
+    /// The checks of all nodes with their keys, starting after `place`.
     pub fn checks_from(&self, place: &[u8]) -> impl Iterator<Item = (Vec<u8>, Check<'_>)> {
         let all = self.table(Place::Checks).ascend(Bound::Excluded(place));
         all.filter_map(|(key, record)| Some((key.to_vec(), Check::open(record)?)))
     }
 
-    /// Those of one service of a node, or, with an empty one, the node's own.
+    /// The checks of one service on a node, or the node's own checks if `service` is empty.
     pub fn checks_on<'a>(&'a self, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
         let node = node.to_string();
         self.below(Place::ChecksOf, &[&node, service]).filter_map(move |(found, _)| {
@@ -237,7 +236,7 @@ impl State {
         self.table(Place::Queries).get(id).and_then(Query::open)
     }
 
-    /// What a name stands for: a query that has it, or else the template that begins most like it.
+    /// Finds the query with this name, or else the template with the longest matching prefix.
     pub fn query_named(&self, name: &str) -> Option<(Id, Query<'_>)> {
         let name = name.to_ascii_lowercase();
         let found_by = |tag, name: &[u8]| self.table(Place::QueriesBy).get(&[&[tag], name].concat());
@@ -252,14 +251,14 @@ impl State {
         self.table(Place::Meta).get(b"s").and_then(Setting::open)
     }
 
-    /// The oldest first.
+    /// The retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event<'_>> {
         let all: Vec<_> =
             self.table(Place::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
         all.into_iter().filter_map(Event::open)
     }
 
-    /// `m` of the table of counters.
+    /// Stores the indexes under `m` in the `Meta` table.
     pub(super) fn write_counters(&mut self) {
         let mut record = Vec::new();
         record.put_number(self.index);
@@ -268,7 +267,7 @@ impl State {
         self.table_mut(Place::Meta).put(b"m", &record);
     }
 
-    /// `None`: they make no sense. Topics that a snapshot does not have were never changed.
+    /// Loads the indexes. Returns `None` if they are malformed. Topics that an older snapshot lacks get index 0.
     pub(super) fn read_counters(&mut self) -> Option<()> {
         let Some(record) = self.table(Place::Meta).get(b"m") else {
             return self.tables.iter().all(Table::is_empty).then_some(());
@@ -281,7 +280,7 @@ impl State {
     }
 }
 
-/// Of a named topic: `n` for a node, `s` for a service.
+/// The key of a named topic. The tag is `n` for a node and `s` for a service.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut topic = key(&[name]);
     topic.insert(0, tag);
@@ -292,7 +291,7 @@ pub(super) fn by_id(id: &str) -> Vec<u8> {
     key(&["i", id])
 }
 
-/// `None`: the beginning of all keys with this address.
+/// A key in `NodesBy`. Without `create`, the prefix of all keys for this address.
 pub(super) fn by_address(address: &str, create: Option<u64>) -> Vec<u8> {
     let mut key = key(&["a", address, ""]);
     key.extend(create.into_iter().flat_map(u64::to_be_bytes));

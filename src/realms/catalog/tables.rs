@@ -1,9 +1,8 @@
-//! Which tables the realm has: a line for each. New ones go to the end, since snapshots know them by their numbers.
+//! The realm's tables. Add new ones at the end, because snapshots identify them by number.
 //!
-//! Names match whatever their case is: in keys they are in lower case, with a zero byte between two. `records` has what lies
-//! behind the keys.
+//! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records` defines the values.
 
-/// A table, by its place.
+/// Identifies a table. Each is described as "key: value".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// `m`: the realm's index, and those of the fixed topics. `s`: the `Setting`.
@@ -12,11 +11,11 @@ pub enum Place {
     Topics,
     /// A key of the KV store: an `Entry`.
     Keys,
-    /// What was deleted from there, keys and prefixes: the index and the time of that. See `graves`.
+    /// Tombstones of deleted keys and prefixes, with the index of the deletion. See `numbered`.
     Graves,
     /// A node's name: a `Node`.
     Nodes,
-    /// `a`, its address, its create index, or `i` and its id: a node's name.
+    /// `a`, address and create index, or `i` and node id: the node's name.
     NodesBy,
     /// Node, service id: a `Service`.
     Services,
@@ -26,46 +25,46 @@ pub enum Place {
     Checks,
     /// Node, service id or nothing, check id: nothing.
     ChecksOf,
-    /// The 16 bytes of its id: a `Session`.
+    /// A session's id: a `Session`.
     Sessions,
     /// Node, check id or nothing, then a session's id: nothing. The session ends with that check, or with the node.
     Bound,
     /// A session's id, then a key that it holds: nothing.
     Held,
-    /// See `delays`.
+    /// Keys under a lock delay, with the time at which it ends. See `numbered`.
     Delays,
     /// A node's name: a `Coordinate`.
     Coordinates,
-    /// The 16 bytes of its id: a `Query`.
+    /// A query's id: a `Query`.
     Queries,
-    /// `n` and its name, `t` and the beginning of names that it answers for, or `s`, its session's id and its own: its id.
+    /// `n` and a name, `t` and a template's prefix, or `s`, a session's id and a query's id: the query's id.
     QueriesBy,
-    /// The index of its command: an `Event`.
+    /// The index at which it was fired: an `Event`.
     Events,
-    /// Keys of the KV store that fade, by the cluster's time: see `numbered`.
+    /// Keys with a TTL, with the cluster time of their expiry. See `numbered`.
     Fading,
     /// See `restore`.
     Staged,
-    /// What kind it is (see `grants::Kind`), then its id: a `Grant`.
+    /// A `grants::Kind`, then an id: a `Grant`.
     Grants,
-    /// What kind it is, then its name: its id.
+    /// A `grants::Kind`, then a name: the grant's id.
     GrantNames,
     /// See `beats`.
     Beats,
-    /// Node, a server's node: nothing. That server gets no answer from that host: see `owners`.
+    /// Node, server: nothing. The server cannot reach that node's host. See `owners`.
     Doubts,
 }
 
 pub const PLACES: usize = Place::Doubts as usize + 1;
 
-/// Bytes of a name at most, and of a key of the KV store.
+/// The maximum sizes of a name and of a key, in bytes.
 pub const NAME_MAX: usize = 4 << 10;
 pub const KEY_MAX: usize = 16 << 10;
 
-/// A key made of names. An empty last one makes it the beginning of all keys that have the others.
+/// Builds a composite key. An empty last name yields the prefix of all keys that start with the other names.
 pub fn key(names: &[&str]) -> Vec<u8> {
     let mut key = names.join("\0").into_bytes();
-    // Not the letters of other alphabets: releases may differ in what their lower case is, and replicas must not.
+    // Fold only ASCII. Unicode's case rules may differ between releases, and all replicas must agree.
     key.make_ascii_lowercase();
     key
 }

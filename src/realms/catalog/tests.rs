@@ -1,4 +1,4 @@
-//! The realm by itself: what a command does, and what it leaves.
+//! Tests of the realm without a door: commands and their effects on the state.
 
 mod rights;
 
@@ -18,9 +18,9 @@ const SECOND: u64 = 1_000_000_000;
 struct World {
     machine: Machine,
     now: u64,
-    /// What the last command has told those who wait.
+    /// The notices of the last command.
     changes: Vec<u8>,
-    /// Turns that it took.
+    /// The number of turns that the last command took.
     turns: usize,
 }
 
@@ -31,7 +31,7 @@ impl World {
         world
     }
 
-    /// Nobody has waited for anything.
+    /// A realm that no reader has subscribed to.
     fn unwatched() -> World {
         let mut world = World { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
         let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE, ..Envelope::default() };
@@ -72,7 +72,7 @@ impl World {
         (flags, String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// Whether it was done.
+    /// Applies the operations and returns whether their conditions held.
     fn write(&mut self, ops: &[Op<'_>]) -> bool {
         let (flags, why) = self.write_with(0, ops);
         assert_eq!(flags & REFUSED, 0, "{why}");
@@ -230,7 +230,7 @@ fn what_goes_with_what() {
     }
 }
 
-/// What the first turns had changed was told to nobody, and whoever had come since waited for it for ever.
+/// Regression: the first turns recorded no notices, so a reader that subscribed in between waited forever.
 #[test]
 fn who_waits_between_two_turns_looks_again_when_the_command_has_ended() {
     let mut world = World::unwatched();
@@ -389,14 +389,14 @@ fn a_finding_counts_that_comes_from_the_checks_owner() {
     let other = servers.into_iter().find(|server| *server != first).unwrap();
     assert_eq!(find(&mut world, other, "c", "critical"), "passing");
     assert_eq!(find(&mut world, &first, "c", "critical"), "critical");
-    // Whether a host answers, two must see alike.
+    // Two servers must agree that a host is unreachable.
     let both = owners(&world, "n1", HOST);
     assert_eq!(both.len(), 2);
     assert_eq!(find(&mut world, &both[0], HOST, "critical"), "passing");
     assert_eq!(find(&mut world, &both[1], HOST, "passing"), "passing");
     assert_eq!(find(&mut world, &both[1], HOST, "critical"), "passing", "the other has heard of an answer");
     assert_eq!(find(&mut world, &both[0], HOST, "critical"), "critical");
-    // Who is dead owns nothing, however late its news comes.
+    // A dead server owns no checks, so its late results are ignored.
     world.write(&[Op::Service(Verb::Delete, &first, server)]);
     assert_ne!(owners(&world, "n1", "c")[0], first);
     assert_eq!(find(&mut world, &first, "c", "passing"), "critical");

@@ -1,20 +1,20 @@
-//! What a reader may wait for, and the index of its last change: the table of what wakes whom.
+//! The topics that blocking queries wait on. Each has the index of its last change. The table shows which changes wake a topic.
 //!
-//! | changes | of a key | of a session | of a node | of a service | of a check |
+//! | topic | key | session | node | service | check |
 //! |---|---|---|---|---|---|
 //! | `Keys`, and the key itself | x | | | | |
 //! | `Sessions` | | x | | | |
 //! | `Nodes`, and the node | | | x | x | |
 //! | `Services` | | | | x | |
 //! | `Checks` | | | | | x |
-//! | the service by its name | | | each on it | x | its own, or each on its node |
-//! | `NodesGone`, `ServicesGone` | | | with its end | with the last of its name | |
+//! | a service, by name | | | all on the node | x | the check's service, or all on its node |
+//! | `NodesGone`, `ServicesGone` | | | on deletion | on deletion of the last instance | |
 //!
-//! `Coordinates`, `Queries` and `Events` change with what they are called after.
+//! `Coordinates`, `Queries` and `Events` change with their records.
 
 use super::fields::{Fields, PutFields};
 
-/// A table of Consul's, as its clients wait for it. New ones go to the end.
+/// A fixed topic. Most correspond to a table in Consul. Add new ones at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Topic {
@@ -23,7 +23,7 @@ pub enum Topic {
     Nodes,
     Services,
     Checks,
-    /// The last time that a node was taken out.
+    /// The last deletion of a node.
     NodesGone,
     /// The last time that a service lost its last instance.
     ServicesGone,
@@ -32,29 +32,29 @@ pub enum Topic {
     Events,
     /// Tokens, policies and roles.
     Grants,
-    /// The last time that somebody got a first token.
+    /// The last ACL bootstrap.
     Bootstrap,
-    /// Who looks after which checks, and how they are probed. Only servers wait for it.
+    /// The assignment of checks to servers, and their probe settings. Only servers follow this topic.
     Probes,
 }
 
 pub const TOPICS: usize = Topic::Probes as usize + 1;
 
-/// What a command has touched, as the edges hear of it. Names are in lower case.
+/// A change notification for the edges. Node and service names are in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Notice<'a> {
     Topic(u8),
     Node(&'a [u8]),
     Service(&'a [u8]),
     Key(&'a [u8]),
-    /// All keys that begin with this are gone.
+    /// All keys with this prefix were deleted.
     Tree(&'a [u8]),
-    /// It is another catalog: whoever waits is to look at it.
+    /// Anything may have changed, as after a restore. All queries must be evaluated again.
     All,
 }
 
 impl<'a> Notice<'a> {
-    /// Of a named topic: see `state::topic_key`.
+    /// The notice for a named topic: see `state::topic_key`.
     pub(super) fn named(tag: u8, name: &'a [u8]) -> Notice<'a> {
         if tag == b's' { Notice::Service(name) } else { Notice::Node(name) }
     }
@@ -72,7 +72,7 @@ impl<'a> Notice<'a> {
         out.put_bytes(name);
     }
 
-    /// All that a command has told.
+    /// Decodes a command's notices.
     pub fn all(changes: &'a [u8]) -> impl Iterator<Item = Notice<'a>> {
         let mut fields = Fields(changes);
         std::iter::from_fn(move || {

@@ -1,6 +1,6 @@
-//! A command being carried out. One may have much to do: what follows from its operations (a node's services, a session's
-//! locks) are steps of one record each, of which a turn takes so many. Readers see the state before it until it is through,
-//! and a command that fails in its midst leaves that state.
+//! Executes a command over one or more turns. Cascading work, such as deleting a node's services or releasing a session's locks,
+//! is split into steps of one record each. Readers see the previous state until the command ends, and a failed command rolls back
+//! to that state.
 
 use std::sync::Arc;
 
@@ -21,48 +21,48 @@ use super::{Catalog, State};
 use crate::reply::{self, Status};
 use crate::{Effects, Flow, Stamp};
 
-/// Steps of one turn: each changes a handful of records.
+/// The number of steps in one turn. Each changes a few records.
 pub(super) const STEPS: usize = 200;
 
-/// Keys that one operation of a writing transaction may read.
+/// The maximum number of keys that one operation of a writing transaction may read.
 const TREE_MAX: usize = 1_000;
 
-/// Why an operation was refused, in Consul's words.
+/// An operation's error, in Consul's wording.
 pub(super) type Refusal = String;
 
-/// Whether its condition held.
+/// An operation's result: whether its condition held.
 pub(super) type Done = Result<bool, Refusal>;
 
-/// What follows from an operation. Each is taken until nothing is left for it.
+/// Cascading work of an operation. A step repeats until it has no record left.
 pub(super) enum Step {
-    /// Keys that begin so are deleted.
+    /// Deletes the keys with this prefix.
     Clear(Vec<u8>),
-    /// Whatever an ended session held: see `Session`.
+    /// Releases or deletes the keys that an ended session held.
     LetGo {
         id: Id,
         delay: u64,
         deletes: bool,
     },
-    /// Sessions whose place in `Bound` begins so end.
+    /// Ends the sessions whose keys in `Bound` have this prefix.
     EndBound(Vec<u8>),
-    /// Checks of a node whose places in `ChecksOf` begin so are taken out.
+    /// Deletes a node's checks whose keys in `ChecksOf` have this prefix.
     DropChecks {
         node: String,
         start: Vec<u8>,
     },
-    /// The same of its services.
+    /// Deletes a node's services.
     DropServices(String),
-    /// Prepared queries go that an ended session had.
+    /// Deletes the prepared queries of an ended session.
     DropQueries(Id),
-    /// Operations from elsewhere are done, from this place on; and those that a table has.
+    /// Applies restored operations from the offset `at`. `Staged` does so for each slice in a table.
     Replay {
         ops: Vec<u8>,
         at: usize,
     },
     Staged(Box<Table>),
-    /// Keys whose time is over are deleted.
+    /// Deletes expired keys.
     Fade,
-    /// Whoever waits for a service on this node wakes, from this one on.
+    /// Wakes queries on each service of a node, starting at the key `from`.
     Touch {
         node: String,
         from: Vec<u8>,
@@ -71,41 +71,41 @@ pub(super) enum Step {
 
 #[derive(Default)]
 pub(super) struct Work {
-    /// What is changed now has this.
+    /// The modify index of the records that this command writes.
     pub index: u64,
     pub now: Nanos,
-    /// When what is written was made, if that was elsewhere.
+    /// The original create index of the record being restored, or 0.
     pub create: u64,
-    /// What a restored catalog goes on from.
+    /// The catalog's index after a restore.
     pub restored: u64,
     pub wall_ms: u64,
-    /// On whose behalf it is done.
+    /// The caller.
     by: Option<By>,
     pub changed: bool,
     steps: Vec<Step>,
-    /// Topics that changed, a bit each, and other news for those who wait.
+    /// A bit for each changed topic. `told` holds the other encoded notices.
     topics: u32,
     told: Vec<u8>,
-    /// When some of that happened nobody waited for anything. Somebody may since.
+    /// Notices were skipped because there was no subscriber. A reader may have subscribed since.
     is_untold: bool,
-    /// Sessions whose timers start, or, with a span of 0, end.
+    /// The session and token timers to start. A span of 0 stops a timer.
     pub timers: Vec<(Id, Nanos)>,
-    /// The same of beats, by their numbers.
+    /// Likewise for heartbeat timers, by number.
     pub beats: Vec<(u64, Nanos)>,
-    /// Where the next operation begins, and its number.
+    /// The offset of the next operation. `nth` is its number.
     at: usize,
     nth: u32,
     flags: u16,
-    /// Of the reply.
+    /// The reply's body: errors if there are any, otherwise `found`.
     errors: Vec<u8>,
     pub found: Vec<u8>,
-    /// The state before, where this is more than an operation on a key.
+    /// The state before the command. It is not kept for a single operation on one key.
     before: Option<Arc<State>>,
     running: bool,
 }
 
 impl Work {
-    /// When something was made that is written now; `old`: it was there already.
+    /// The create index of a record being written. `old` is that of the existing record.
     pub fn created(&self, old: Option<u64>) -> u64 {
         old.unwrap_or(if self.create > 0 { self.create } else { self.index })
     }
@@ -116,7 +116,7 @@ impl Work {
 }
 
 impl Catalog {
-    /// Something is about to change, and these wait for it.
+    /// Marks a topic as changed by this command.
     pub(super) fn change(&mut self, topic: Topic) {
         self.work.changed = true;
         self.work.topics |= 1 << topic as u8;
@@ -131,7 +131,7 @@ impl Catalog {
         }
     }
 
-    /// Who waits for the node or the service of this name wakes.
+    /// Advances the index of the named node or service and wakes its queries.
     pub(super) fn touch_named(&mut self, tag: u8, name: &str) {
         let topic = topic_key(tag, name);
         self.state.table_mut(Place::Topics).put(&topic, &self.work.index.to_le_bytes());
@@ -145,14 +145,14 @@ impl Catalog {
         self.work.running
     }
 
-    /// Whoever reads before the command is through sees the state as it is now.
+    /// Saves the current state, for readers and for rollback, until the command ends.
     pub(super) fn keep_before(&mut self) {
         if self.work.before.is_none() {
             self.work.before = Some(Arc::new(self.state.view()));
         }
     }
 
-    /// The state before a command that is half carried out.
+    /// The state before the running command, if it was saved.
     pub(super) fn before(&self) -> Option<&Arc<State>> {
         self.work.before.as_ref().filter(|_| self.work.running)
     }
@@ -165,7 +165,7 @@ impl Catalog {
         found.clear();
         errors.clear();
         timers.clear();
-        // Clients take 1 for "nothing yet": no change has it.
+        // Index 1 means "no data yet" to clients, so changes start at 2.
         let index = self.state.index.max(1) + 1;
         self.work = Work {
             index,
@@ -181,7 +181,7 @@ impl Catalog {
         };
     }
 
-    /// Goes on with a `WRITE`.
+    /// Starts or continues a `WRITE`.
     pub(super) fn write(&mut self, payload: &[u8], effects: &mut Effects) -> Flow {
         let mut head = Fields(payload);
         let (flags, by) = ops::take_head(&mut head).unwrap_or_default();
@@ -242,7 +242,7 @@ impl Catalog {
         Flow::Done
     }
 
-    /// What it has done counts for nothing.
+    /// Rolls the command back.
     fn restore(&mut self) {
         if let Some(before) = self.work.before.take() {
             self.state = Arc::try_unwrap(before).unwrap_or_else(|shared| shared.view());
@@ -254,7 +254,7 @@ impl Catalog {
         self.work.beats.clear();
     }
 
-    /// The command is through.
+    /// Completes the command: advances the index, updates the timers and publishes the notices.
     pub(super) fn end(&mut self, effects: &mut Effects) {
         self.work.before = None;
         self.work.running = false;
@@ -335,7 +335,7 @@ impl Catalog {
         }
     }
 
-    /// Takes steps, as far as the turn reaches. True: none are left.
+    /// Runs up to `left` steps. Returns true if none remain.
     pub(super) fn follow(&mut self, left: &mut usize) -> bool {
         while let Some(mut step) = self.work.steps.pop() {
             if *left == 0 {
@@ -343,7 +343,7 @@ impl Catalog {
                 return false;
             }
             *left -= 1;
-            // What follows from this step comes before the rest of it.
+            // Steps that this step adds run before its next repetition.
             let place = self.work.steps.len();
             if self.take_step(&mut step) {
                 self.work.steps.insert(place, step);
@@ -352,7 +352,7 @@ impl Catalog {
         true
     }
 
-    /// The next record of it. False: there was none.
+    /// Processes the step's next record. Returns false if there was none.
     fn take_step(&mut self, step: &mut Step) -> bool {
         match step {
             Step::Clear(prefix) => match self.first_below(Place::Keys, prefix) {
@@ -423,7 +423,7 @@ impl Catalog {
     }
 }
 
-/// What names a session's timer. No two sessions have the same: see `open_session`.
+/// A session's timer number: the first half of its id. `open_session` ensures that it is unique.
 pub(super) fn timer(id: &Id) -> u64 {
     u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"))
 }

@@ -1,4 +1,4 @@
-//! What each change does, in the order in which etcd 3.5 looks at what may be wrong.
+//! Applies changes. Errors are checked in the same order as in etcd 3.5.
 
 use quorate_base::Nanos;
 
@@ -7,10 +7,10 @@ use super::{ENDS, EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, NODES, Refused, V2, key_o
 use crate::reply::{self, Status};
 use crate::{Effects, Stamp};
 
-/// Longer ones are as good as for ever: 30 years.
+/// TTLs are capped at this many seconds, about 34 years.
 const TTL_MAX: u64 = 1 << 30;
 
-/// The key of `ENDS` for a node that ends then.
+/// The key in `ENDS` for a node that expires at `until`.
 pub(super) fn end_of(until: u64, key: &[u8]) -> Vec<u8> {
     [&until.to_be_bytes()[..], key].concat()
 }
@@ -19,14 +19,14 @@ pub(super) fn time_of(end: &[u8]) -> Nanos {
     Nanos(end.first_chunk().map_or(0, |word| u64::from_be_bytes(*word)))
 }
 
-/// Its path is one that the tables can hold.
+/// Whether the change has a valid path.
 pub(super) fn is_sound(change: &Change<'_>) -> bool {
     let path = change.path;
     let is_sound = path.is_empty() || path[0] == b'/' && path.last() != Some(&b'/');
     is_sound && path.len() <= ops::PATH_MAX && !path.contains(&0)
 }
 
-/// Why a node is not what it was taken for.
+/// Checks the conditions `prevValue` and `prevIndex`.
 fn compare(change: &Change<'_>, node: &Node<'_>) -> Result<(), Refused> {
     let (index, value) = (change.old_index, change.old_value);
     let fits = [value.is_empty() || value == node.value, index == 0 || index == node.modified];
@@ -41,15 +41,15 @@ fn compare(change: &Change<'_>, node: &Node<'_>) -> Result<(), Refused> {
     Err((code::TEST_FAILED, cause))
 }
 
-/// A change that is decided, with all that it leaves behind.
+/// A validated change with all its effects.
 struct Step {
     path: Vec<u8>,
     event: Vec<u8>,
-    /// The node as it is to be stored, and when it ends. `None`: it goes, with all that lies below it.
+    /// The encoded node and its expiry. `None` deletes the node and its descendants.
     node: Option<(Vec<u8>, u64)>,
-    /// When the one that it replaces was to end.
+    /// The expiry of the replaced node.
     old_until: u64,
-    /// Who waits is told: which nodes, if the path's is a directory that goes.
+    /// `Some` notifies watchers. `Some(true)` means that a directory was deleted, which affects watchers below it too.
     change: Option<bool>,
 }
 
@@ -99,7 +99,7 @@ impl V2 {
         Ok(())
     }
 
-    /// A node as it is to be from now on, for as long as it was given.
+    /// Builds a node at the next index, with the given TTL.
     fn fresh<'a>(&self, at: &Stamp, ttl_s: Option<u64>, shape: Shape, value: &'a [u8]) -> Node<'a> {
         let next = self.index + 1;
         let node = Node { shape, created: next, modified: next, until: 0, expires_ms: 0, value };
@@ -168,7 +168,7 @@ impl V2 {
         Step::new(at.ticks, action, 0, path, &node, Some(old))
     }
 
-    /// `end`: its key among the ends. It is void if the node was given another time since.
+    /// Deletes an expired node. `end` is its key in `ENDS`, which no longer exists if the TTL has changed since.
     pub(super) fn expire(&mut self, at: &Stamp, end: &[u8], effects: &mut Effects) {
         let key = end.get(8..).unwrap_or_default();
         let node = self.node(key).filter(|_| self.tables[ENDS].contains(end));

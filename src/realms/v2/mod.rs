@@ -1,9 +1,9 @@
-//! The keys of etcd's API of version 2: directories and files, with an index of their own. Nothing of them shows in `kv`.
+//! The store of etcd's v2 API: directories and files. It has its own index and shares no data with `kv`.
 //!
-//! | table | from | to |
+//! | table | key | value |
 //! |---|---|---|
 //! | `NODES` | a path, with zeros for its slashes and one more at the end | `ops::Node` |
-//! | `ENDS` | when a node ends (u64, big-endian), and its key above | nothing |
+//! | `ENDS` | a node's expiry (u64, big-endian), then its key in `NODES` | empty |
 //! | `EVENTS` | an index (u64, big-endian) | `ops::Event` |
 
 mod change;
@@ -22,37 +22,37 @@ use quorate_state::{Command, Table};
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
 
-/// The feature level that brought it.
+/// The first feature level that has this realm.
 pub const LEVEL: u16 = 2;
 
 const NODES: usize = 0;
 const ENDS: usize = 1;
 const EVENTS: usize = 2;
 
-/// Events that are kept, as etcd has it, and bytes of them: the oldest go first, the newest stays.
+/// The limits of the event history. The count is etcd's. The oldest events are dropped first, and the newest is always kept.
 const EVENTS_MAX: u64 = 1000;
 const EVENT_BYTES_MAX: u64 = 32 << 20;
 /// Nodes that one turn removes.
 const REMOVALS: usize = 400;
 
-/// How often each action has succeeded, and failed: of `Action`, in its order. On this node, since it started.
+/// The successes and failures on this node since it started, indexed by `Action`.
 pub type Counts = [[u64; 2]; ops::ACTIONS.len()];
 
 #[derive(Default)]
 pub struct V2 {
     tables: [Table; 3],
-    /// Of the last change: that of the newest event.
+    /// The index of the last change, which equals that of the newest event.
     index: u64,
-    /// A directory is being removed: all keys that begin like this.
+    /// The key prefix of the directory being removed.
     removing: Option<Vec<u8>>,
-    /// The time of the last command, which replicas do not share: it may have been without effect.
+    /// The time of the last command. It is not part of the replicated state, since that command may have changed nothing.
     heard_of: Nanos,
-    /// Leader only: what ends before this place has been proposed.
+    /// On the leader, expiries before this key of `ENDS` have been proposed.
     proposed: Vec<u8>,
     counts: Cell<Counts>,
 }
 
-/// Why nothing was changed: etcd's number, and a path or a comparison.
+/// An etcd error code and its cause: a path or a failed comparison.
 type Refused = (u16, Vec<u8>);
 
 /// The table's key for a path.
@@ -60,19 +60,19 @@ fn key_of(path: &[u8]) -> Vec<u8> {
     path.iter().map(|byte| if *byte == b'/' { 0 } else { *byte }).chain([0]).collect()
 }
 
-/// The other way round.
+/// The inverse of `key_of`.
 fn path_of(key: &[u8]) -> Vec<u8> {
     let path = key.strip_suffix(&[0]).unwrap_or(key);
     path.iter().map(|byte| if *byte == 0 { b'/' } else { *byte }).collect()
 }
 
-/// Each directory on the way to a path, from the top; the last one is its own.
+/// The ancestors of a path from the top down, and then the path itself.
 fn steps(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     let slashes = (1..path.len()).filter(|at| path[*at] == b'/');
     slashes.chain([path.len()]).map(|end| &path[..end])
 }
 
-/// A refusal, where a reply's body should be.
+/// Appends an error reply.
 fn put_refusal(out: &mut Vec<u8>, (code, cause): &Refused, index: u64) {
     let start = reply::begin(out);
     out.extend_from_slice(&code.to_le_bytes());
@@ -89,7 +89,7 @@ impl V2 {
         Node::decode(self.tables[NODES].get(key)?)
     }
 
-    /// The node of a path, or why there is none.
+    /// Finds the node at a path. The error names the first part that is missing or not a directory.
     fn find(&self, path: &[u8]) -> Result<Node<'_>, Refused> {
         if path.is_empty() {
             return Ok(Node::ROOT);
@@ -113,7 +113,7 @@ impl V2 {
         self.counts.set(counts);
     }
 
-    /// Goes on with removing a directory.
+    /// Continues removing a directory.
     fn go_on(&mut self) -> Flow {
         let Some(start) = &self.removing else { return Flow::Done };
         let keys = self.tables[NODES].prefixed(start).take(REMOVALS).map(|(key, _)| key.to_vec());

@@ -1,25 +1,25 @@
-//! What doors ask of the realm, and how it answers: commands, queries, events.
+//! The realm's commands, queries and events.
 //!
-//! Every reply begins as `realms::reply` has it, with the index where others have a revision. Its body is an event, or with
-//! `reply_flag::REFUSED` a code of etcd's (u16) and the cause.
+//! Every reply has the header from `realms::reply`, with the index in place of the revision. The body is an event or, with
+//! `reply_flag::REFUSED`, an etcd error code (u16) and its cause.
 
 /// Kinds of commands.
 pub mod kind {
     /// Payload: `Change`.
     pub const CHANGE: u8 = 1;
-    /// A node's time is over. Payload: its key in the table of these times.
+    /// Expires a node. Payload: its key in the table of expiries.
     pub const EXPIRE: u8 = 2;
-    /// Changes nothing, but tells the realm what time it is: who reads behind it learns how long nodes have left.
+    /// Only updates the realm's time, so that a following read can report the remaining TTLs.
     pub const CLOCK: u8 = 3;
 }
 
 pub mod reply_flag {
     pub const REFUSED: u16 = 1;
-    /// Not answered: some node is not to last, and what time it is was not known.
+    /// The result has a node with a TTL. Retry with `flag::TIMED` after a `kind::CLOCK`.
     pub const WHEN: u16 = 2;
 }
 
-/// etcd's numbers of errors.
+/// etcd's error codes.
 pub mod code {
     pub const NOT_FOUND: u16 = 100;
     pub const TEST_FAILED: u16 = 101;
@@ -32,7 +32,7 @@ pub mod code {
     pub const CLEARED: u16 = 401;
 }
 
-/// What has been done, or is to be.
+/// The action of a request or an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Action {
@@ -64,18 +64,18 @@ impl Action {
 }
 
 pub mod flag {
-    /// Makes a directory, or may delete an empty one.
+    /// Creates a directory, or allows deleting an empty one.
     pub const DIR: u8 = 1;
     pub const RECURSIVE: u8 = 2;
-    /// Below the path, under a name that is the next index.
+    /// Creates a child of the path, named after the next index.
     pub const IN_ORDER: u8 = 4;
-    /// Only the time to live changes, and nobody who watches is told. Of events as well.
+    /// Changes only the TTL and notifies no watchers. The event carries this flag too.
     pub const REFRESH: u8 = 8;
-    /// Of a query: it is asked behind a `kind::CLOCK`.
+    /// Marks a query that follows a `kind::CLOCK`.
     pub const TIMED: u8 = 16;
 }
 
-/// A path begins with a slash and does not end with one; the root's is empty.
+/// The maximum length of a path. A path starts with a slash and does not end with one. The root's path is empty.
 pub const PATH_MAX: usize = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub struct Change<'a> {
     pub ttl_s: Option<u64>,
     pub path: &'a [u8],
     pub value: &'a [u8],
-    /// What is compared; 0 and nothing: all will do.
+    /// The expected index and value. 0 and an empty value match anything.
     pub old_index: u64,
     pub old_value: &'a [u8],
 }
@@ -106,7 +106,7 @@ fn half(bytes: &[u8], at: usize) -> usize {
 
 impl<'a> Change<'a> {
     /// `action u8, flags u8, zero u16, path length u32, old value's length u32, ttl_s u64, old_index u64, path, old value,
-    /// value`. No time to live is the largest one.
+    /// value`. A `ttl_s` of `u64::MAX` means no TTL.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[self.action as u8, self.flags, 0, 0]);
         out.extend_from_slice(&(self.path.len() as u32).to_le_bytes());
@@ -126,15 +126,15 @@ impl<'a> Change<'a> {
     }
 }
 
-/// A question to the state: `which u8, flags u8, since u64, live u64, path`.
+/// A read: `which u8, flags u8, since u64, live u64, path`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Query<'a> {
     pub which: Which,
     pub flags: u8,
     pub path: &'a [u8],
-    /// Of events: the first index that is wanted; 0: the next one.
+    /// For events, the first index to return. 0 means the next index.
     pub since: u64,
-    /// From this index on whoever asks was waiting already, and is not told of hidden nodes.
+    /// The index at which the watcher began to wait. From there on, events of hidden nodes are omitted.
     pub live: u64,
 }
 
@@ -142,9 +142,9 @@ pub struct Query<'a> {
 #[repr(u8)]
 pub enum Which {
     Node = 0,
-    /// The first event that is wanted. None is an empty body.
+    /// The first matching event. The body is empty if there is none.
     Event = 1,
-    /// How many requests have come to what: see `Counts`.
+    /// The request statistics: see `Counts`.
     Counts = 2,
 }
 
@@ -168,19 +168,19 @@ impl<'a> Query<'a> {
 pub enum Shape {
     File = 0,
     Dir = 1,
-    /// A file that has been deleted: it has no value any more.
+    /// A deleted file, which has no value.
     Gone = 2,
 }
 
-/// What is known of a node besides its path: `shape u8, created u64, modified u64, until u64, expires_ms u64, value`.
+/// A node without its path: `shape u8, created u64, modified u64, until u64, expires_ms u64, value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node<'a> {
     pub shape: Shape,
     pub created: u64,
     pub modified: u64,
-    /// When it ends, by the cluster's time; 0: never.
+    /// The expiry in cluster time, or 0 without a TTL.
     pub until: u64,
-    /// The same by the leader's clock, to be shown.
+    /// The expiry by the leader's wall clock, for display.
     pub expires_ms: u64,
     pub value: &'a [u8],
 }
@@ -209,13 +209,13 @@ impl<'a> Node<'a> {
     }
 }
 
-/// `action u8, flags u8, now u64`, then nodes, each as `path length u32, node's length u32, path, node`: of a change what is
-/// there now and what was there before, if anything; of `Get` the one that was asked for and those below it.
+/// `action u8, flags u8, now u64`, then nodes, each as `path length u32, node's length u32, path, node`. A change has the new
+/// node and the previous one, if any. `Get` has the requested node and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub action: Action,
     pub flags: u8,
-    /// By the cluster's time.
+    /// The cluster time of the event.
     pub now: u64,
     nodes: &'a [u8],
 }
@@ -249,17 +249,17 @@ impl<'a> Event<'a> {
         })
     }
 
-    /// Of a change: the index that it has made.
+    /// The index of the change.
     pub fn index(&self) -> u64 {
         self.nodes().next().map_or(0, |(_, node)| node.modified)
     }
 
-    /// There was nothing before.
+    /// Whether the node did not exist before.
     pub fn has_created(&self) -> bool {
         self.action == Action::Create || self.action == Action::Set && self.nodes().nth(1).is_none()
     }
 
-    /// Whether it is of interest to who watches `path`. `is_live`: it came while that was waiting.
+    /// Whether the event matches a watch on `path`. `is_live` is true if it happened while the watcher was waiting.
     pub fn concerns(&self, path: &[u8], recursive: bool, is_live: bool) -> bool {
         let mut nodes = self.nodes();
         let Some((at, node)) = nodes.next() else { return false };
@@ -271,12 +271,12 @@ impl<'a> Event<'a> {
     }
 }
 
-/// What of a path lies below another, with its slash.
+/// If `path` is a descendant of `above`, returns the rest of it, with the leading slash.
 pub fn below<'a>(path: &'a [u8], above: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(above).filter(|rest| rest.first() == Some(&b'/'))
 }
 
-/// Names that begin with `_` are in no list, and nobody above them is told of them.
+/// Names that start with `_` are hidden from listings and from watchers of their ancestors.
 pub fn is_hidden(path: &[u8]) -> bool {
     path.windows(2).any(|two| two == b"/_")
 }

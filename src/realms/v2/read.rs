@@ -1,4 +1,4 @@
-//! Queries: a node with what lies below it, and events.
+//! Queries for a node with its descendants, and for events.
 
 use std::ops::Bound;
 
@@ -7,7 +7,7 @@ use super::{EVENTS, NODES, V2, key_of, path_of, put_refusal};
 use crate::reply::{self, Status};
 use crate::{Flow, Mark, Resume};
 
-/// An answer at most: a door makes one text of it.
+/// The maximum size of a reply, which the door renders in one piece.
 const ANSWER_MAX: usize = 16 << 20;
 
 impl V2 {
@@ -77,7 +77,7 @@ impl V2 {
                 put_refusal(out, &(ops::code::INTERNAL, why.into()), self.index);
                 return Flow::Done;
             }
-            // What lies below comes next, unless nobody wants it.
+            // Descend only into visible nodes of a recursive query.
             if is_hidden || query.flags & flag::RECURSIVE == 0 {
                 key.pop();
                 key.push(1);
@@ -90,7 +90,7 @@ impl V2 {
         Flow::Done
     }
 
-    /// Whoever asks has to say what time it is first.
+    /// Replies that the door must submit a `CLOCK` command and retry.
     fn ask_when(&self, start: usize, out: &mut Vec<u8>) -> Flow {
         out.truncate(start);
         reply::begin(out);

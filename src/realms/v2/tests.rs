@@ -8,7 +8,7 @@ use crate::{Effects, Flow, Mark, Realm, Stamp};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// What a reply says: an event's action and its nodes' paths, or why there is none.
+/// A decoded reply: an event's action and paths, or the reason why there is no event.
 #[derive(Debug, PartialEq)]
 enum Said {
     Event(Action, Vec<String>),
@@ -66,7 +66,7 @@ fn set(realm: &mut V2, path: &str) {
 fn ask(realm: &V2, which: Which, flags: u8, path: &str, since: u64) -> Said {
     let (mut query, mut out, mut mark) = (Vec::new(), Vec::new(), Mark::default());
     Query { which, flags, path: path.as_bytes(), since, live: 0 }.encode(&mut query);
-    // One node a turn: where a long answer goes on is right for each.
+    // Visit one node per turn, to test resuming at every position.
     while realm.read_on(&query, &mut mark, &mut out) == Flow::Again {
         mark.visits = 1;
     }
@@ -88,7 +88,7 @@ fn lists_hide_what_is_hidden_and_descend_on_request() {
     assert_eq!(ask(&realm, Which::Node, 0, "/a/q/r", 0), Said::Refused(code::NOT_FOUND, "/a/q".into()));
 }
 
-/// The order of what ends, also where a new end comes before one that was proposed already.
+/// Expiries are proposed in order, even if a new one precedes one that was already proposed.
 #[test]
 fn nodes_end_on_time_and_once() {
     let mut realm = V2::default();
@@ -144,14 +144,14 @@ fn a_thousand_events_are_kept() {
     assert_eq!(ask(&realm, Which::Event, flag::RECURSIVE, "", 6), odd);
     assert_eq!(ask(&realm, Which::Event, 0, "/odd", 6), Said::Nothing);
     assert_eq!(ask(&realm, Which::Event, 0, "/even/a", 0), Said::Nothing, "what comes next");
-    // A loaded state goes on with the same index.
+    // A loaded state continues at the same index.
     let mut loaded = V2::default();
     loaded.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());
     loaded.rebuild().unwrap();
     assert_eq!(loaded.index(), EVENTS_MAX + 5);
 }
 
-/// Payloads come from this project's door, but from whichever release of it.
+/// Payloads may come from any release of the door, so malformed ones must be harmless.
 #[test]
 fn what_is_no_change_changes_nothing() {
     let mut realm = V2::default();

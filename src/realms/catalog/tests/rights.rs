@@ -1,11 +1,11 @@
-//! Who may do what, and where that comes from.
+//! Tests of permissions, policies and tokens.
 
 use super::*;
 use crate::catalog::grants::Kind;
 use crate::catalog::records::Grant;
 use crate::catalog::rules::{On, Rule, Word};
 
-/// A policy, and a token that has it.
+/// Creates a policy and a token linked to it.
 fn grant(world: &mut World, id: u8, rules: &[Rule<'_>]) -> Option<By> {
     let mut bytes = Vec::new();
     rules.iter().for_each(|rule| rule.write(&mut bytes));
@@ -68,7 +68,7 @@ fn every_operation_needs_its_right_and_no_other() {
         (Op::Grant(Verb::Delete, Kind::Policy, [1; 16], Grant::default()), &[5]),
     ] {
         for (nth, by) in all.iter().enumerate() {
-            // A last one fails, so that nothing stays.
+            // The last operation fails, so the transaction is rolled back.
             let (_, why) = world.write_by(REPORTS, *by, &[op, key(Verb::Get, "none", "")]);
             assert_eq!(!why.contains("Permission denied"), allowed.contains(&nth), "{op:?}: {why}");
         }
