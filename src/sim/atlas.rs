@@ -1,9 +1,9 @@
-//! The fault atlas: which node may lose its copy of what.
+//! The fault atlas decides which node may lose its copy of which data.
 //!
-//! Every region (a batch of the log, a snapshot, a copy of the superblock) may be damaged on a minority of the
-//! members at most, drawn from the seed and the region. So whatever was acknowledged keeps an intact copy on the
-//! rest of each majority, and a cluster that loses it, or does not heal, has a bug. Damage may fall on all nodes
-//! in disjoint regions at once, which is the harder case. Worlds that break this rule do so by name.
+//! Each region (a batch of the log, a snapshot, a copy of the superblock) may be damaged on at most a minority of the members.
+//! The seed and the region determine that minority. Every majority therefore keeps an intact copy of acknowledged data, and a
+//! cluster that loses such data or fails to repair it has a bug. All nodes may be damaged at once, in different regions.
+//! Scenarios that break this rule bypass the atlas explicitly.
 
 use quorate_base::ports::File;
 use quorate_base::{Index, NodeId, PAGE};
@@ -15,9 +15,9 @@ pub struct Atlas {
     members: u8,
     seed: u64,
     leave: Leave,
-    /// The node whose disk may vanish altogether: it is in every region's minority.
+    /// The node that may lose its whole disk. It belongs to every region's minority.
     cursed: Option<NodeId>,
-    /// Up to here this disk's superblock says that all was durable: there both copies of a batch may go.
+    /// This disk's superblock records the log as durable up to this index. Those batches may lose both body and frame.
     pub sure: Index,
 }
 
@@ -32,17 +32,17 @@ enum Leave {
 }
 
 impl Atlas {
-    /// This disk never lies.
+    /// Allows no damage.
     pub fn none() -> Atlas {
         Atlas { node: NodeId(0), members: 0, seed: 0, leave: Leave::Nothing, cursed: None, sure: Index(0) }
     }
 
-    /// This disk may lie anywhere: for tests of the disk itself.
+    /// Allows damage anywhere. Used in tests of the disk itself.
     pub fn everything() -> Atlas {
         Atlas { leave: Leave::Everything, ..Atlas::none() }
     }
 
-    /// The share of one of nodes 1 to `members`, or of one that joins them later.
+    /// The atlas for `node`, which is one of the founders 1 to `members` or joins them later.
     pub fn of(node: NodeId, members: u8, seed: u64, cursed: Option<NodeId>) -> Atlas {
         Atlas { node, members, seed, leave: Leave::Minority, cursed, sure: Index(0) }
     }
@@ -52,7 +52,7 @@ impl Atlas {
         match self.leave {
             Leave::Nothing => false,
             Leave::Everything => true,
-            // Who joins later may stand beside the minority that has lost it, and make a majority with them.
+            // A node that joins later could form a majority with the minority that has lost the region.
             Leave::Minority if self.node.0 > self.members => false,
             Leave::Minority => {
                 let minority = usize::from(self.members.saturating_sub(1) / 2);
@@ -71,7 +71,7 @@ impl Atlas {
         }
     }
 
-    /// Whether what page `page` of this image holds may be lost here.
+    /// Whether this node may lose the contents of `page` in this file image.
     pub fn allows_page(&self, file: File, image: &[u8], page: usize) -> bool {
         match (self.leave, file) {
             (Leave::Nothing, _) => false,
@@ -84,7 +84,7 @@ impl Atlas {
                     Some(region) => self.allows_region(region),
                     None => match batch_over(image, page) {
                         Some(head) => self.allows_region(Region::Body(head.index.0)),
-                        // Nothing there yet, or the rest of something recycled.
+                        // The page is unused, or holds leftovers from an earlier use of the segment.
                         None => self.zone(page as u64) == Zone::Bodies && self.allows((page as u64) << 8 | 3),
                     },
                 }
@@ -92,7 +92,7 @@ impl Atlas {
         }
     }
 
-    /// Whether these bytes may be lost on their way to a file.
+    /// Whether a write of these bytes may be lost.
     pub fn allows_bytes(&self, file: File, offset: u64, bytes: &[u8]) -> bool {
         match (self.leave, file) {
             (Leave::Nothing, _) => false,
@@ -106,7 +106,7 @@ impl Atlas {
     pub fn allows_region(&self, region: Region) -> bool {
         match region {
             Region::Frame(index) => match self.zone(index / STRETCH) {
-                // Beside a whole body a frame is not missed, on however many nodes.
+                // An intact body can replace its frame, so any number of nodes may lose the frame.
                 Zone::Frames => mix(self.seed ^ index) & 1 == 1,
                 Zone::Both => index <= self.sure.0 && self.allows(index << 8 | 2),
                 Zone::States | Zone::Bodies => false,
@@ -122,8 +122,8 @@ impl Atlas {
         }
     }
 
-    /// One kind of copy per stretch of the log: two of one batch lost on one node, where no watermark has passed it
-    /// yet, look like power loss, and no journal could tell. Once the superblock vouches for the batch both may go.
+    /// Picks the kind of data that may be damaged in one stretch of the log. Above the watermark, no journal can distinguish the
+    /// loss of both body and frame from a power failure. Both may be lost only after the superblock records the batch as durable.
     fn zone(&self, stretch: u64) -> Zone {
         match mix(self.seed ^ u64::from(self.node.0) << 32 ^ stretch.rotate_left(13)) % 6 {
             0 => Zone::Frames,
@@ -133,7 +133,7 @@ impl Atlas {
         }
     }
 
-    /// The superblock copy at this offset is the one that may be damaged here.
+    /// Whether the superblock copy at this offset is the one that may be damaged.
     pub fn is_spare(&self, offset: u64) -> bool {
         self.leave == Leave::Minority && offset as usize / COPY == self.spare_copy()
     }
@@ -160,7 +160,7 @@ pub enum Region {
     Body(u64),
 }
 
-/// What begins here, if anything does.
+/// The region that starts at the beginning of `bytes`, if any.
 fn region_of(bytes: &[u8]) -> Option<Region> {
     if let Ok(head) = BatchHead::decode(bytes) {
         return Some(Region::Body(head.index.0));

@@ -1,7 +1,7 @@
-//! Clients of the native door in a cluster's world: machines of their own on its network, whose frames go to the edge
-//! stage that ships, and on to the realm that ships. What they are answered is held against the decided log.
+//! Callers: simulated clients of the native, ZooKeeper, etcd and Consul doors.
 //!
-//! In a third of the worlds half of them make room for clients of the ZooKeeper door.
+//! Each caller has its own machine on the virtual network and sends real protocol bytes to the production edge stage and realms.
+//! Responses are checked against the committed log.
 
 mod caller;
 mod chores;
@@ -38,16 +38,17 @@ use crate::net::{CONSULS, ETCDS, KEEPERS, NetNews, address, caller as machine};
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// How long a client waits for an answer before it turns to another server.
+/// How long a client waits for a response before it tries another server.
 pub const PATIENCE: Nanos = Nanos(1_500_000_000);
-/// Answers after which they ask less.
+/// After this many responses, clients send fewer requests.
 const ENOUGH: u64 = 600;
-/// The last events are on their way for so long at most: a client may have to notice first that its server is gone.
+/// The longest delay of the last watch events. A client may first have to notice that its server is down.
 const SOON: Nanos = Nanos(6_000_000_000);
-/// In peace of Consul's clients a server goes away then, for so long: others look after its checks.
+/// In worlds with Consul clients, one server stops `AWAY_AT` into the rest phase and stays down for `AWAY`. The other servers
+/// must take over its health checks.
 const AWAY_AT: Nanos = Nanos(5_000_000_000);
 const AWAY: Nanos = Nanos(9_000_000_000);
-/// Of the clients of the Consul door some are hosts with services, and some wait for news.
+/// Consul clients from number `HOSTS` on register services. Those from `WATCHERS` on run blocking queries.
 const HOSTS: usize = CONSULS + 5;
 const WATCHERS: usize = HOSTS + 3;
 
@@ -58,15 +59,15 @@ enum Whereabouts {
     In(ConnId),
 }
 
-/// What every client has, whatever it speaks.
+/// Connection state that the clients of all protocols have.
 struct Line {
     at: usize,
     rng: Rng,
-    /// The server has said welcome.
+    /// The handshake is complete.
     open: bool,
-    /// It wants no more of this connection.
+    /// The client wants to close this connection.
     is_off: bool,
-    /// When the oldest of what it waits for was asked, about.
+    /// The approximate time at which the oldest pending request was sent.
     waits_since: Nanos,
 }
 
@@ -76,25 +77,25 @@ impl Line {
     }
 }
 
-/// A client over whatever connection it has.
+/// The protocol side of a simulated client. The world manages its connection.
 trait Talks {
     fn line(&mut self) -> &mut Line;
 
-    /// For answers, or for a connection over which its watches go on.
+    /// Whether the client waits for responses, or for a connection on which to resume its watches.
     fn waits(&self) -> bool;
 
-    /// The first bytes of a connection.
+    /// Returns the first bytes to send on a new connection.
     fn connect(&mut self, now: Nanos, common: &mut Common) -> Vec<u8>;
 
     fn disconnected(&mut self, common: &mut Common);
 
-    /// What it has to say now. `eager`: it may ask for whatever it likes.
+    /// Returns the bytes to send now. The client starts new operations only if `eager` is set.
     fn talk(&mut self, now: Nanos, common: &mut Common, eager: bool) -> Vec<u8>;
 
-    /// What came; returns what it says to that.
+    /// Handles received bytes and returns the bytes to send in response.
     fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>>;
 
-    /// What its watches have not been told, though the log has it.
+    /// Describes a committed change that one of the client's watches has not received.
     fn lacks(&self, common: &Common) -> Option<String>;
 }
 
@@ -104,26 +105,26 @@ struct Seat {
     outbox: Vec<u8>,
     sending: bool,
     dials: u64,
-    /// When it last turned to a server. One that dies at once is never heard of again.
+    /// When the client last dialled. The attempt needs a timeout, because a server that dies while accepting never responds.
     dialled_at: Nanos,
 }
 
 pub struct Callers {
-    /// By their machines.
+    /// The clients, by machine number.
     list: BTreeMap<usize, Seat>,
     common: Common,
     rest_us: u64,
-    /// When the log last had a change for them.
+    /// When the keys or the tree last changed.
     changed_at: Nanos,
-    /// In peace a server goes away, once; and which, since when.
+    /// Whether `lose_a_server` has had its one attempt. `lost` records which server it stopped, and when.
     has_lost_one: bool,
     lost: Option<(NodeId, Nanos)>,
-    /// Since when all members have been whole and equal once, in peace.
+    /// When all members were first seen intact and equal after the faults ended.
     whole_since: Cell<Option<Nanos>>,
 }
 
 impl Callers {
-    /// A swarm whose log has room for what these clients write.
+    /// Draws a swarm whose log segments are large enough for these clients' writes.
     pub fn swarm(rng: &mut Rng) -> Swarm {
         let mut swarm = Swarm::draw(rng);
         (swarm.is_doomed, swarm.puts_back) = (false, false);
@@ -205,7 +206,7 @@ impl Callers {
         sum.multis_failed = judge.tree.failed;
     }
 
-    /// 10: so is the tree. Whoever may do everything looks at each node.
+    /// Invariant 10: the tree equals the model's. Reads every znode as the superuser.
     fn judge_tree(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
         let tree = &self.common.judge.tree;
         let mut ids = OwnIds::default();
@@ -230,7 +231,7 @@ impl Callers {
         Ok(())
     }
 
-    /// 10: the whole state is the log's.
+    /// Invariant 10: the keys equal the model's.
     fn judge_state(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
         let mut from = vec![0];
         loop {
@@ -251,13 +252,13 @@ impl Callers {
 }
 
 impl World {
-    /// What a server knows of Consul's clients.
+    /// The oracle for the Consul catalog, if this world has Consul clients.
     pub(super) fn roll(&mut self) -> Option<&mut Roll> {
         let callers = self.callers.as_mut().filter(|_| self.swarm.has_consuls)?;
         Some(&mut callers.common.consul.roll)
     }
 
-    /// Peace has lasted so long.
+    /// Stops one server once `spent`, the time in the rest phase, exceeds `AWAY_AT`.
     pub(super) fn lose_a_server(&mut self, spent: Nanos) {
         let has_time = self.swarm.has_consuls && spent > AWAY_AT;
         let Some(callers) = self.callers.as_mut().filter(|callers| has_time && !callers.has_lost_one) else {
@@ -277,7 +278,7 @@ impl World {
         }
     }
 
-    /// After each turn of a node: is the catalog as it must be?
+    /// Checks the catalog's invariants after a node's turn.
     pub(super) fn judge_catalog(&mut self, node: NodeId) {
         let (now, phase) = (self.now, self.phase);
         let whole = self.callers.as_ref().and_then(|callers| callers.whole_since.get());
@@ -300,7 +301,7 @@ impl World {
         }
     }
 
-    /// The node has begun to apply these batches.
+    /// Passes the batches that the node has started to apply to the model.
     pub(super) fn witness(&mut self, node: NodeId) {
         let Some(callers) = &mut self.callers else { return };
         let Some(process) = &mut self.machines[usize::from(node.0) - 1].process else { return };
@@ -320,12 +321,12 @@ impl World {
     pub(super) fn callers_unrest(&self) -> Option<String> {
         let callers = self.callers.as_ref()?;
         if callers.whole_since.get().is_none() {
-            callers.whole_since.set(Some(self.now)); // Members are looked at first.
+            callers.whole_since.set(Some(self.now)); // `unrest` has already checked the members.
         }
         let busy = callers.list.iter().find(|(_, seat)| seat.client.waits());
         let busy = busy.map(|(at, _)| format!("client {at} waits for an answer"));
         let busy = busy.or_else(|| callers.common.consul.roll.unrest());
-        // Later it is missing, and no longer late.
+        // After `SOON`, an undelivered event counts as lost, and the run stops waiting for it.
         let late = self.now.since(callers.changed_at) < SOON;
         busy.or_else(|| {
             callers.list.values().find_map(|seat| seat.client.lacks(&callers.common)).filter(|_| late)
@@ -347,7 +348,7 @@ impl World {
         Ok(())
     }
 
-    /// A client's time to act.
+    /// Runs one step of a client.
     pub(super) fn step_caller(&mut self, at: usize) {
         let Some(mut callers) = self.callers.take() else { return };
         let (now, doors, phase) = (self.now, self.doors(), self.phase);
@@ -377,7 +378,7 @@ impl World {
             }
             Whereabouts::In(_) if leaves => self.hang_up(seat, common),
             Whereabouts::In(_) if seat.client.line().open => {
-                // Once all that the run wants of clients is done, the rest of the world goes on.
+                // Clients slow down once the run has enough responses.
                 let eager = phase < Phase::Rest && (common.tally.replies < ENOUGH || awake);
                 let out = seat.client.talk(now, common, eager);
                 seat.outbox.extend_from_slice(&out);
@@ -406,7 +407,7 @@ impl World {
         seat.leave(common);
     }
 
-    /// News of the network for a client.
+    /// Delivers a network event to a client.
     pub(super) fn tell_caller(&mut self, at: usize, news: NetNews) {
         let Some(mut callers) = self.callers.take() else { return };
         let now = self.now;

@@ -273,15 +273,16 @@ fn wants(op: &Operation, value: u64) -> bool {
     }
 }
 
-/// Believing the revisions: changes replayed in their order give every answer; whatever ended before another
-/// operation began has no higher revision (a change: a lower one).
+/// Checks the history against the revisions that the server reported. Replaying the writes in revision order must produce every
+/// response. If one operation ended before another began, the later one must not have a lower revision, and must have a higher
+/// one if it changed a register.
 pub fn in_order_of_revisions(history: &[Operation]) -> Result<(), Box<Refusal>> {
     let refuse = |what, first: &Operation, second: &Operation| {
         Err(Box::new(Refusal::Revision { what, first: *first, second: *second }))
     };
     let mut known: Vec<(&Operation, Reply)> =
         history.iter().filter_map(|op| op.reply.map(|reply| (op, reply))).collect();
-    // Real time: going through starts, the highest revision that had been answered before.
+    // Real-time order: for each start, track the highest revision that any client had received before it.
     let mut by_end = known.clone();
     by_end.sort_by_key(|(op, _)| op.end);
     known.sort_by_key(|(op, _)| op.start);
@@ -301,7 +302,7 @@ pub fn in_order_of_revisions(history: &[Operation]) -> Result<(), Box<Refusal>> 
             return refuse("two answers last_entry one revision, and one is a later change", earlier, op);
         }
     }
-    // Model: between two known changes of a register that touch, the answers must agree.
+    // Replay: each response must show the last known write to its register, or a write with an unknown outcome.
     let mut changed: Vec<(&Operation, Reply)> =
         known.iter().filter(|(op, reply)| changes(op, *reply)).copied().collect();
     changed.sort_by_key(|(_, reply)| reply.revision);
@@ -347,16 +348,16 @@ mod tests {
 
     use super::*;
 
-    /// Runs operations against one true register set; answers are right, overlaps are drawn.
+    /// Generates a correct history with randomly overlapping operations.
     fn good(seed: u64, count: usize) -> Vec<Operation> {
         let mut rng = Rng::new(seed);
         let mut held = [0u64; 3];
         let mut revision = 0;
-        let mut clients = [0u64; 6]; // When each is free again.
+        let mut clients = [0u64; 6]; // When each client is idle again.
         let mut now = 0;
         (0..count as u64)
             .map(|n| {
-                now += rng.below(4) + 1; // The instant at which this one takes effect.
+                now += rng.below(4) + 1; // The instant at which this operation takes effect.
                 let client = rng.below(6) as usize;
                 let register = rng.below(3) as usize;
                 let start = clients[client].max(now.saturating_sub(rng.below(12))).min(now);
@@ -446,14 +447,14 @@ mod tests {
         assert!(verdicts.iter().all(|&n| n > 50), "both verdicts must occur: {verdicts:?}");
     }
 
-    /// Breaks true histories in the ways a server would, and counts which check notices.
+    /// Adds a stale read to correct histories. Both checks must reject them.
     #[test]
     fn broken_histories_are_refused() {
         let (mut by_search, mut by_revision, mut tried) = (0, 0, 0);
         for seed in 0..200 {
             let mut history = good(seed, 150);
             let mut rng = Rng::new(seed ^ 0xbad);
-            // A stale read: the answer of an operation long gone.
+            // Replace a read's response with that of a much earlier read.
             let Some(late) = (100..history.len()).find(|&n| {
                 history[n].ask == Ask::Read && history[n].reply.is_some_and(|reply| reply.before > Some(20))
             }) else {
@@ -491,7 +492,7 @@ mod tests {
         assert!(linearizable(&lost).is_err());
         let doubled = [op(Ask::Write(5), 1, 2, 0), op(Ask::Write(6), 3, 4, 5), op(Ask::Read, 5, 6, 5)];
         assert!(linearizable(&doubled).is_err());
-        // An unknown write may come true late, but only once.
+        // A write with an unknown outcome may take effect late, but only once.
         let mut late = vec![op(Ask::Write(5), 1, 1, 0), op(Ask::Write(6), 2, 3, 0), op(Ask::Read, 4, 5, 5)];
         (late[0].end, late[0].reply) = (None, None);
         assert!(linearizable(&late).is_ok());

@@ -1,8 +1,8 @@
-//! Virtual clients: each does one thing at a time, remembers when it began and ended and what came of it, and
-//! never takes silence for a "no".
+//! Simulated clients of the register realm. Each runs one operation at a time and records its start, end and result. A missing
+//! response counts as an unknown outcome, never as a failure.
 //!
-//! They stand behind virtual edges: lanes of commands stamped with origin and sequence, as a door's sessions would
-//! send them. When an edge's node dies, whatever it had under way is unknown for good.
+//! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them directly into
+//! a node's lanes. When a node dies, the outcomes of its pending requests become unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,29 +10,29 @@ use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
 
 use crate::check::{Ask, Operation, Reply};
 
-/// What a client wants put into a node.
+/// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     pub client: usize,
-    /// Tells a late answer to something given up from the answer to what came after.
+    /// Distinguishes a late response to an abandoned request from the response to the current one.
     pub ticket: u64,
     pub node: NodeId,
     pub register: u32,
     pub ask: Ask,
-    /// A read from this node's own state, whatever its age.
+    /// Reads the node's own state, which may be stale.
     pub local: bool,
-    /// Which of its client's changes it is, where changes are sent again; 0: this one never is.
+    /// The write's number in the client's session, used to detect retries. 0 if the request is never retried.
     pub number: u64,
 }
 
-/// Who waits for something, and for which of the things that it has asked.
+/// Identifies a client and one of its requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     pub client: usize,
     pub ticket: u64,
 }
 
-/// A local read and its answer: never linearizable, but of one state, and never older than this node's last.
+/// A local read and its result. It need not be linearizable, but must not be older than the same process's previous read.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRead {
     pub node: NodeId,
@@ -50,7 +50,7 @@ enum State {
         request: Request,
         until: Nanos,
     },
-    /// Its fate is unknown: the same once more, elsewhere.
+    /// The outcome is unknown. The client will retry the request on a randomly chosen node.
     Again {
         operation: Option<usize>,
         request: Request,
@@ -59,9 +59,9 @@ enum State {
 
 struct Client {
     state: State,
-    /// Where it sends next: it stays with a node that answers.
+    /// The target of the next request. The client keeps using a node as long as it responds.
     node: NodeId,
-    /// Changes so far.
+    /// The number of the client's last write.
     number: u64,
 }
 
@@ -73,10 +73,10 @@ pub struct Manners {
     pub reads: f64,
     pub swaps: f64,
     pub local: f64,
-    /// Rests between operations, at most.
+    /// The longest pause between operations.
     pub rest_us: u64,
     pub timeout: Nanos,
-    /// Chance that a change of unknown fate is sent again. Above 0 changes carry their client's session.
+    /// Probability that a write with an unknown outcome is retried. If above 0, writes carry their client's session.
     pub resends: f64,
 }
 
@@ -88,16 +88,16 @@ pub struct Clients {
     tickets: u64,
     /// Operations that were sent more than once.
     again: BTreeSet<usize>,
-    /// Values of changes that were refused.
+    /// The values of rejected writes.
     refused: BTreeSet<u64>,
-    /// Last value that anybody saw in each register: swaps that never succeed prove little.
+    /// The last value that any client saw in each register. Swaps expect this value, so that some of them succeed.
     seen: Vec<u64>,
     pub history: Vec<Operation>,
     pub locals: Vec<LocalRead>,
     /// Operations answered.
     pub acked: u64,
     pub unknown: u64,
-    /// Changes sent again.
+    /// Writes retried.
     pub resent: u64,
 }
 
@@ -131,7 +131,8 @@ impl Clients {
         self.list.is_empty()
     }
 
-    /// Time for this client: it begins something (`Some`), waits on, or gives up. Returns when to call again.
+    /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the request, if any, and the time of
+    /// the next step.
     pub fn step(&mut self, now: Nanos, client: usize, nodes: &[NodeId]) -> (Option<Request>, Nanos) {
         let rest = Nanos(1_000 * self.rng.between(1, self.manners.rest_us.max(1)));
         if let State::Waiting { until, .. } = self.list[client].state {
@@ -189,7 +190,7 @@ impl Clients {
         Request { client, ticket, node, register, ask, local: false, number }
     }
 
-    /// No answer will come: the same again, or its fate stays open, and the history has it without an end.
+    /// Stops waiting for a response. The client either retries, or leaves the operation in the history without an end.
     fn give_up(&mut self, client: usize, nodes: &[NodeId]) {
         let State::Waiting { operation, request, .. } = self.list[client].state else { return };
         self.leave(client, nodes);
@@ -206,7 +207,8 @@ impl Clients {
         self.list[client].node = *self.rng.pick(nodes);
     }
 
-    /// The answer: what the register held before, and the revision since. False: nobody waits for it any more.
+    /// Records a response: the register's previous value and the new revision. Returns false if the client no longer waits for
+    /// it.
     pub fn on_reply(&mut self, now: Nanos, at: Ticket, life: u64, before: u64, revision: u64) -> bool {
         let State::Waiting { operation, request, .. } = self.list[at.client].state else { return false };
         if request.ticket != at.ticket {
@@ -232,7 +234,8 @@ impl Clients {
         true
     }
 
-    /// No majority has disk space for the change: it was not made, and never will be. False: nobody waits for it any more.
+    /// Records that a write was rejected for good because no majority has disk space. Returns false if the client no longer waits
+    /// for it.
     pub fn on_full(&mut self, at: Ticket) -> bool {
         let State::Waiting { request, .. } = self.list[at.client].state else { return false };
         if request.ticket != at.ticket {
@@ -245,7 +248,7 @@ impl Clients {
         true
     }
 
-    /// What was refused is never seen.
+    /// Checks that no client has read the value of a rejected write.
     pub fn judge_refused(&self) -> Result<(), String> {
         let seen = self.history.iter().filter_map(|op| op.reply?.before);
         let seen = seen.chain(self.locals.iter().map(|read| read.value));
@@ -255,7 +258,7 @@ impl Clients {
         }
     }
 
-    /// The node has taken the request and will never answer it. True: its client is free again.
+    /// Handles a request that the node accepted but will never answer. Returns true if the client was waiting for it.
     pub fn on_unknown(&mut self, at: Ticket, nodes: &[NodeId]) -> bool {
         if !self.waits_for(at) {
             return false;
@@ -264,12 +267,12 @@ impl Clients {
         true
     }
 
-    /// The node did not take the request: nothing has happened.
+    /// Handles a request that the node did not accept, and that therefore had no effect.
     pub fn on_refused(&mut self, client: usize, nodes: &[NodeId]) {
         let State::Waiting { operation, request, .. } = self.list[client].state else { return };
         self.leave(client, nodes);
         match operation {
-            // It was sent before: that one's fate is still open.
+            // This was a retry, and the outcome of the earlier attempt is still unknown.
             Some(operation) if self.again.contains(&operation) => {
                 self.list[client].state = State::Again { operation: Some(operation), request };
             }
@@ -281,17 +284,17 @@ impl Clients {
         }
     }
 
-    /// This very request is what its client waits for.
+    /// Whether the client still waits for this request.
     pub fn waits_for(&self, at: Ticket) -> bool {
         matches!(self.list[at.client].state, State::Waiting { request, .. } if request.ticket == at.ticket)
     }
 
-    /// Whether this client has something under way.
+    /// Whether this client has a pending operation.
     pub fn waits(&self, client: usize) -> bool {
         !matches!(self.list[client].state, State::Idle)
     }
 
-    /// Local reads show states that were, each node's in their order.
+    /// Checks that local reads return written values, and that their revisions never decrease within one process.
     pub fn judge_locals(&self) -> Result<(), String> {
         let mut last: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         let writes: BTreeMap<u64, &Operation> = self
@@ -325,7 +328,7 @@ impl Clients {
     }
 }
 
-/// One edge of one life of a node: what it has under way.
+/// The pending requests of one virtual edge in one process.
 #[derive(Debug)]
 pub struct UnderWay {
     pub origin: Origin,
@@ -349,7 +352,7 @@ impl UnderWay {
         }
     }
 
-    /// Everybody whose request died with this life.
+    /// All pending requests. They get no response if the process dies.
     pub fn orphans(&self) -> Vec<Ticket> {
         self.commands.values().chain(self.reads.values()).copied().collect()
     }

@@ -1,5 +1,5 @@
-//! Machines with several cores (`--cores`): a node's stages have the threads that `layout` gives them. Each turns once its bell
-//! has rung or its time has come, in any order, and as late as it likes: the kernel may have others to run.
+//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads. A thread becomes runnable when
+//! its bell rings or its deadline passes. Runnable threads run in random order and with random delays, as on a busy kernel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,24 +12,24 @@ use quorate_pipeline::layout::{Pin, Stage, layout};
 use quorate_pipeline::node::{Core, Spot};
 use quorate_pipeline::station::Ports;
 
-/// How often the kernel lets a thread wait that has something to do.
+/// Probability that a runnable thread is skipped in one turn.
 const LATE: f64 = 0.3;
 
-/// Those of one process.
+/// The simulated threads of one process.
 pub struct Threads {
     all: Vec<Thread>,
-    /// The edge that turns here; the others are played by the world itself.
+    /// The number of the real edge. The other edges are virtual and driven by the world.
     front: usize,
 }
 
 struct Thread {
     places: Vec<Stage>,
     bell: Arc<Rung>,
-    /// When it wants to turn though nobody has rung.
+    /// When the thread runs even if its bell has not rung.
     deadline: Nanos,
 }
 
-/// Nobody sleeps in a world of one thread: who was rung for is asked.
+/// A bell that only sets a flag. The single-threaded simulator polls the flag instead of sleeping.
 struct Rung(AtomicBool);
 
 impl Bell for Rung {
@@ -45,7 +45,7 @@ impl Thread {
 }
 
 impl Threads {
-    /// For a machine with so many cores; its edge has this number.
+    /// Creates the threads for a machine with `cores` cores. `front` is the number of the real edge.
     pub fn new(cores: usize, front: usize) -> Threads {
         let mut places: Vec<Vec<Stage>> =
             layout(cores, cores, Pin::No).into_iter().map(|one| one.places).collect();
@@ -65,7 +65,7 @@ impl Threads {
         self.all.iter().position(|thread| thread.places.contains(&place))
     }
 
-    /// By which one stage wakes another.
+    /// The bell with which `from` wakes `to`.
     pub fn bell(&self, from: Spot, to: Spot) -> Arc<dyn Bell> {
         match self.home(to) {
             Some(home) if self.home(from) != Some(home) => self.all[home].bell.clone(),
@@ -73,12 +73,12 @@ impl Threads {
         }
     }
 
-    /// Something has come for this stage from outside.
+    /// Wakes the thread of a stage that has received an external event.
     pub fn ring(&self, place: Stage) {
         self.home(Spot::Stage(place)).into_iter().for_each(|home| self.all[home].bell.ring());
     }
 
-    /// Some of those that have something to do turn.
+    /// Runs a random subset of the runnable threads.
     pub fn turn<P: Ports>(
         &mut self,
         core: &mut Core,

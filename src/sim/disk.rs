@@ -1,9 +1,9 @@
-//! A virtual disk: what is on the platter, what is still in flight, and all that can go wrong with either.
+//! A virtual disk with durable contents (the platter), operations in flight, and faults that affect both.
 //!
-//! A write lands when it completes; until then the platter holds what was there before. When power goes each write in
-//! flight vanishes, lands whole, or lands in any subset of its 512-byte sectors. When only the process dies it vanishes or
-//! lands whole, now or a while later. Beyond that the disk lies only where the atlas permits, so that a good copy of
-//! everything stays on enough nodes and every loss is our bug.
+//! A write reaches the platter ("lands") when it completes. On power loss, each write in flight is lost, lands completely, or
+//! lands in any subset of its 512-byte sectors. If only the process dies, the write is lost or lands completely, at once or
+//! later. All other corruption happens only where the atlas permits it. Enough nodes therefore keep a good copy, and any data
+//! loss is a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,10 +15,10 @@ use quorate_journal::{Batch, BatchHead};
 use crate::atlas::Atlas;
 use crate::notes::Notes;
 
-/// What a disk writes or loses as one piece.
+/// The unit of atomic writes.
 pub const SECTOR: usize = 512;
 
-/// How this disk behaves. All chances are per operation.
+/// The disk's latency and fault rates. All probabilities are per operation.
 #[derive(Clone, Debug)]
 pub struct Habits {
     pub latency_min_us: u64,
@@ -28,23 +28,23 @@ pub struct Habits {
     pub slowness: u64,
     /// Chance of a stall of up to a second.
     pub stall: f64,
-    /// Half of the writes into segments that begin now end no sooner than this, and whatever comes later passes them.
+    /// Half of the new writes to segments are delayed until this time. Later operations can overtake them.
     pub holds: Option<Nanos>,
-    /// Reported done, never landed.
+    /// A write is reported as complete but never lands.
     pub lost_write: f64,
-    /// Landed whole at another place, which keeps what does not fit.
+    /// A write lands at the wrong place.
     pub misdirected_write: f64,
     /// A read that returns another place's bytes.
     pub misdirected_read: f64,
-    /// One bit of a read is wrong; the platter is not.
+    /// A read returns one flipped bit. The stored data stays intact.
     pub flipped_read: f64,
     pub read_error: f64,
     pub write_error: f64,
     /// At a crash, the share of writes in flight that tear rather than vanish or land.
     pub tear: f64,
-    /// No room for new files, nor for longer ones.
+    /// Files cannot be created or extended.
     pub full: bool,
-    /// Bytes that all files together may take, the spare included; `None`: as many as they like.
+    /// The limit on the total size of all files, including the spare. `None` means unlimited.
     pub capacity: Option<u64>,
     /// Every write and read fails until the faults end.
     pub dead: bool,
@@ -73,20 +73,20 @@ impl Default for Habits {
 }
 
 impl Habits {
-    /// No lies and no errors from here on; the pace stays.
+    /// Turns off all faults but keeps the normal latency.
     pub fn reform(&mut self) {
         let pace = (self.latency_min_us, self.latency_mean_us, self.tear);
         *self = Habits { latency_min_us: pace.0, latency_mean_us: pace.1, tear: pace.2, ..Habits::default() };
     }
 }
 
-/// What the disk did wrong so far, by kind: a run in which a kind never happened proves nothing about it.
+/// Counts the disk's faults by kind, to show which kinds a run has covered.
 #[derive(Clone, Debug, Default)]
 pub struct Misdeeds {
     pub lost: u64,
     pub misdirected: u64,
     pub torn: u64,
-    /// Landed after the process that had begun them.
+    /// Writes that landed after their process had died.
     pub late: u64,
     pub vanished: u64,
     pub flipped: u64,
@@ -120,10 +120,10 @@ pub struct Copy {
 /// One node's disk. It outlives the node's processes.
 pub struct VirtualDisk {
     platter: BTreeMap<File, Vec<u8>>,
-    /// The bytes of the last snapshot that was removed: the next one begins with them.
+    /// The contents of a removed snapshot file, which the next snapshot reuses.
     spare: Option<Vec<u8>>,
     flying: BTreeMap<u64, (u64, Work)>,
-    /// What a process that has died had under way, and when each lands.
+    /// Writes of a dead process that are still in flight, with the time at which each lands.
     late: Vec<(Nanos, File, u64, Block)>,
     /// Pages that cannot be read until they are written again.
     bad: BTreeSet<(File, usize)>,
@@ -134,21 +134,22 @@ pub struct VirtualDisk {
     pub misdeeds: Misdeeds,
     /// Set by the world before it lets the node run.
     pub now: Nanos,
-    /// Requests not yet in the world's heap: (when done, operation).
+    /// Operations that the world has not scheduled yet, as (completion time, operation).
     pub outbox: Vec<(Nanos, u64)>,
-    /// The machine dies at this many more writes through `Media`: a crash within recovery.
+    /// The machine dies after this many more writes through `Media`. This simulates a crash during recovery.
     pub crash_in: Option<u32>,
-    /// That crash has come: every call fails until the world restarts the node.
+    /// The crash set by `crash_in` has happened. Every call fails until the world restarts the node.
     pub crashed: bool,
-    /// What the disk has called durable, for oracles.
+    /// The oracles' record of the writes that the disk reported as durable.
     pub notes: Notes,
-    /// Files that have changed at rest: what was verified there may be so no more.
+    /// Files that were corrupted at rest, possibly after the node verified them.
     pub struck: BTreeSet<File>,
-    /// Two writes were under way to one place at a time: which of them would stay is anybody's guess.
+    /// Describes two overlapping writes that were in flight together. That is a bug, because either could win.
     pub clash: Option<String>,
-    /// Which of the disks that were in this machine, one after the other, this is.
+    /// Increases whenever the disk is replaced.
     pub serial: u32,
-    /// Every write lands whole, whatever is said of it: what another disk has lost may stand here alone.
+    /// Failed and interrupted writes land completely. Set while this disk may hold the only copy of data that another disk has
+    /// lost.
     pub lands_all: bool,
 }
 
@@ -177,12 +178,12 @@ impl VirtualDisk {
         }
     }
 
-    /// All that the disk holds and is known to have held: what a copy of it would be.
+    /// Copies the disk's contents and the oracles' notes about them.
     pub fn copy(&self) -> Copy {
         Copy { platter: self.platter.clone(), notes: self.notes.clone() }
     }
 
-    /// An old copy is put back in its place.
+    /// Restores the disk from an old copy.
     pub fn put_back(&mut self, copy: Copy) {
         self.flying.clear();
         self.late.clear();
@@ -202,14 +203,14 @@ impl VirtualDisk {
         &mut self.platter
     }
 
-    /// Whether a whole batch of this index, and of this epoch if one is known, lies anywhere on it, on pages that can be read.
+    /// Whether the disk holds an intact, readable batch with this index and, if given, this epoch.
     pub fn tells(&self, index: Index, epoch: Option<Epoch>) -> bool {
         let mut all =
             self.platter.iter().flat_map(|(file, image)| (0..image.len() / PAGE).map(|page| (*file, page)));
         all.any(|(file, page)| self.tells_at(file, page, index, epoch))
     }
 
-    /// Whether it begins on this page.
+    /// Like `tells`, but the batch must start on this page.
     pub fn tells_at(&self, file: File, page: usize, index: Index, epoch: Option<Epoch>) -> bool {
         let bytes = self.platter.get(&file).and_then(|image| image.get(page * PAGE..)).unwrap_or_default();
         let Ok(head) = BatchHead::decode(bytes) else { return false };
@@ -225,12 +226,12 @@ impl VirtualDisk {
         self.bad.range((file, pages.start)..(file, pages.end)).next().is_some()
     }
 
-    /// Requests that it has failed, for which a node may stop. A full disk is no reason to.
+    /// The number of I/O errors, which justify a node's halt. A full disk does not count.
     pub fn complaints(&self) -> u64 {
         self.misdeeds.errors
     }
 
-    /// Whether files may take so many bytes more. Where not it counts as a misdeed.
+    /// Whether the files may grow by `more` bytes. A refusal is counted in `misdeeds`.
     fn has_room(&mut self, more: usize) -> bool {
         let taken = || self.platter.values().chain(&self.spare).map(Vec::len).sum::<usize>() + more;
         let small = self.habits.capacity.is_some_and(|capacity| taken() as u64 > capacity);
@@ -239,12 +240,12 @@ impl VirtualDisk {
         !full
     }
 
-    /// Writes under way.
+    /// The number of operations in flight.
     pub fn in_flight(&self) -> usize {
         self.flying.len()
     }
 
-    /// Everything gone: a new disk in the old machine.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         self.platter.clear();
         self.flying.clear();
@@ -256,7 +257,7 @@ impl VirtualDisk {
         self.serial += 1;
     }
 
-    /// A bit at rest changes.
+    /// Flips a stored bit.
     pub fn flip(&mut self, file: File, byte: u64, bit: usize) {
         if let Some(byte) = self.platter.get_mut(&file).and_then(|image| image.get_mut(byte as usize)) {
             *byte ^= 1 << bit;
@@ -265,18 +266,18 @@ impl VirtualDisk {
         }
     }
 
-    /// From here on this page cannot be read.
+    /// Makes this page unreadable until it is written again.
     pub fn spoil(&mut self, file: File, page: usize) {
         self.bad.insert((file, page));
     }
 
-    /// Puts the chosen sectors on the platter. A write to a file that has gone meanwhile goes nowhere.
+    /// Puts the chosen sectors on the platter. A write to a removed file has no effect.
     fn land(&mut self, file: File, offset: u64, bytes: &[u8], chosen: impl Fn(usize) -> bool) {
         let Some(image) = self.platter.get_mut(&file) else { return };
         if file.snapshot().is_some() && image.len() < offset as usize + bytes.len() {
             image.resize(offset as usize + bytes.len(), 0);
         }
-        // Behind a batch's end lies padding, which nothing vouches for and nobody misses.
+        // The padding after a batch has no checksum and may be lost without harm.
         let needed = BatchHead::decode(bytes).map_or(bytes.len(), |head| head.length as usize);
         let (mut all, mut any) = (true, false);
         for (n, sector) in bytes.chunks(SECTOR).enumerate() {
@@ -285,8 +286,8 @@ impl VirtualDisk {
                 image[at..at + sector.len()].copy_from_slice(sector);
                 any = true;
             } else {
-                // What is lost may have been there before: padding, above all, or the few bytes of a batch's last
-                // sector (seed 172).
+                // A lost sector does no harm if the platter already holds the same bytes. This happens with padding, and with the
+                // few bytes in a batch's last sector (seed 172).
                 let counts = &sector[..needed.saturating_sub(n * SECTOR).min(sector.len())];
                 all &= image.get(at..at + counts.len()) == Some(counts);
             }
@@ -297,13 +298,13 @@ impl VirtualDisk {
         if all {
             self.note(file, offset, bytes);
         } else if bytes.len() == PAGE && BatchHead::decode(bytes).is_err() && any {
-            // Two writes of a frame, each torn, can leave the first one whole: recovery that died while it healed.
+            // Two torn writes of a frame can add up to an intact one. This happens when recovery crashes during a repair.
             let page = image[offset as usize..offset as usize + PAGE].to_vec();
             self.note(file, offset, &page);
         }
     }
 
-    /// The one copy of the superblock that may be lost here proves nothing: its twin does.
+    /// Records a durable write for the oracles. Ignores the superblock copy that may be damaged, since only its twin is reliable.
     fn note(&mut self, file: File, offset: u64, bytes: &[u8]) {
         if file == File::Super && self.atlas.is_spare(offset) {
             return;
@@ -335,7 +336,7 @@ impl VirtualDisk {
         self.outbox.push((due, self.next));
     }
 
-    /// The world's clock has come to an operation's end. `None`: a crash came first.
+    /// Completes an operation whose time has come. Returns `None` if a crash has cancelled it.
     pub fn complete(&mut self, operation: u64) -> Option<DiskEvent> {
         self.land_late(self.now);
         let (token, work) = self.flying.remove(&operation)?;
@@ -369,7 +370,7 @@ impl VirtualDisk {
         }
         if self.rng.chance(self.habits.write_error) {
             self.misdeeds.errors += 1;
-            self.land_at_crash(file, offset, block); // What it left behind is anybody's guess.
+            self.land_at_crash(file, offset, block); // A failed write may leave any of its sectors behind.
             return Err(fault("input/output error"));
         }
         match self.platter.get(&file) {
@@ -388,7 +389,7 @@ impl VirtualDisk {
         let lost = self.rng.chance(self.habits.lost_write);
         let misdirected = self.rng.chance(self.habits.misdirected_write);
         if (lost || misdirected) && self.may_lose(file, offset, bytes) {
-            self.note(file, offset, bytes); // As far as anybody was told.
+            self.note(file, offset, bytes); // The node sees the write succeed.
             if misdirected && let Some((file, offset)) = self.elsewhere(file, offset, bytes.len()) {
                 self.misdeeds.misdirected += 1;
                 self.struck.insert(file);
@@ -435,7 +436,7 @@ impl VirtualDisk {
     }
 
     fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        // What is made of the spare takes nothing.
+        // Reusing the spare needs no extra space.
         let is_spare = self.spare.is_some() && file.snapshot().is_some();
         if !is_spare && !self.has_room((len as usize).max(PAGE)) {
             return Err(fault("create", file, 0, "no space left on device"));
@@ -459,7 +460,7 @@ impl VirtualDisk {
         Ok(())
     }
 
-    /// As the drive does it: without its last page nobody takes a spare for the snapshot that it was.
+    /// Removes a file. Like the real driver, keeps a snapshot as the spare and cuts off its last page to invalidate it.
     fn take_away(&mut self, file: File) {
         let Some(mut image) = self.platter.remove(&file) else { return };
         if file.snapshot().is_some() && self.spare.is_none() {
@@ -475,12 +476,12 @@ impl VirtualDisk {
         pages.into_iter().all(|page| self.atlas.allows_page(file, image, page))
     }
 
-    /// Whether it lets it lose these bytes on their way there, and with them what they replace.
+    /// Whether the atlas lets this node lose both these bytes and the bytes that they overwrite.
     fn may_lose(&self, file: File, offset: u64, bytes: &[u8]) -> bool {
         self.may_damage(file, offset, bytes.len()) && self.atlas.allows_bytes(file, offset, bytes)
     }
 
-    /// Another place of the same length that this node may lose: of the same file, or of any.
+    /// Picks another range of the same length that may be damaged, in this file or another.
     fn elsewhere(&mut self, file: File, offset: u64, len: usize) -> Option<(File, u64)> {
         for _ in 0..8 {
             let other = if self.rng.chance(0.5) {
@@ -500,7 +501,7 @@ impl VirtualDisk {
         None
     }
 
-    /// One more synchronous write; true when the machine dies in the midst of it.
+    /// Counts a synchronous write. Returns true if the machine dies during it.
     fn count_down(&mut self) -> bool {
         match &mut self.crash_in {
             Some(0) => self.crashed = true,

@@ -1,5 +1,5 @@
-//! Two losses that no rule makes good, each after all else has been proved: a whole disk put back to what it was,
-//! and every copy of one batch damaged. Both must be noticed and told; neither may be guessed away.
+//! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of one batch is damaged. They are
+//! injected after the cluster has come to rest. The nodes must detect and report them instead of guessing.
 
 use std::collections::BTreeSet;
 
@@ -13,20 +13,20 @@ use crate::machine::{CLUSTER, Machine};
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// An old copy that nobody refuses in this time is taken for the disk itself.
+/// The leader must reject a restored disk within this time.
 const NOTICE_MAX: Nanos = Nanos(5_000_000_000);
 
 #[derive(Debug, Default)]
 pub struct Epilogue {
-    /// A disk as it was when peace began: whose, which of them, and where its log ended.
+    /// A copy of a disk, taken after the storm: the node, the disk's serial number, the last durable index, and the contents.
     copy: Option<(NodeId, u32, Index, Copy)>,
-    /// It was made when clients were served again, half of the way to rest.
+    /// The copy was taken about halfway through the healing phase.
     is_late: bool,
-    /// It is back: as whom, and since when.
+    /// The member whose disk was restored, and when.
     back: Option<(MemberId, Nanos)>,
-    /// The batch that nobody has whole any more; 0: every snapshot under a log is damaged.
+    /// The batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
     lost: Index,
-    /// Somebody has said so.
+    /// The message with which a node reported the loss.
     told: Option<String>,
 }
 
@@ -37,7 +37,7 @@ impl Epilogue {
 }
 
 impl World {
-    /// In worlds of three the copy is one that the others' logs still reach down to: see `bereave`.
+    /// With three voters, takes a later copy, so that the other nodes' logs still reach back to it. See `bereave`.
     pub(super) fn copy_late(&mut self, served: u64) {
         let wanted = self.swarm.puts_back && self.swarm.voters == 3;
         if wanted && served >= 60 && !self.epilogue.is_late {
@@ -60,14 +60,14 @@ impl World {
         let machine = &self.machines[usize::from(node.0) - 1];
         let last = machine.process.as_ref().expect("just seen").core.order.replica().durable();
         self.epilogue.copy = Some((node, machine.disk.serial, last, machine.disk.copy()));
-        // So the cluster knows the boot count that follows the copy's.
+        // Restart the node, so that the cluster sees the boot count that follows the copy's.
         if self.dice.chance(0.5) {
             self.kill(node, false);
             self.start_after(node, Nanos::from_millis(50));
         }
     }
 
-    /// All is well; whether something is still to be done to this world, or under way.
+    /// Called when the cluster is at rest. Restores the old disk if possible, and returns whether the run must continue.
     pub(super) fn goes_on(&mut self) -> bool {
         if !self.agenda.is_empty() || self.epilogue.back.is_some() {
             return true;
@@ -78,7 +78,7 @@ impl World {
         let Some(process) = &machine.process else { return false };
         let voice = process.core.order.replica().voice();
         let votes = process.core.order.replica().config().is_voter(voice);
-        // The leader has heard of more than what the copy holds, and keeps on leading without this node.
+        // The leader must know that this node held more than the copy does, and must be able to lead without it.
         let older = machine.disk.serial == serial && last.0 + 2 < self.oracles.decided().0;
         if votes && older && self.epilogue.is_late && self.bereave(node, last, &copy) {
             return true;
@@ -88,7 +88,7 @@ impl World {
         }
         let heard = self.machines[usize::from(leader.0) - 1].replica().map(|r| r.known_to_hold(voice));
         if heard.is_none_or(|held| held <= last) {
-            self.epilogue.copy = Some((node, serial, last, copy)); // It has not heard of more yet, and soon will.
+            self.epilogue.copy = Some((node, serial, last, copy)); // Wait until the leader knows of later batches.
             return true;
         }
         self.say(|| format!("an old copy of node {node}'s disk is put back: its log ended at {last}"));
@@ -104,8 +104,8 @@ impl World {
         true
     }
 
-    /// All others restart, so no member remembers what this disk held. The node is let in, catches up, and must serve its
-    /// clients. It did not when it repeated boot counts that the cluster knew.
+    /// Restarts all other members, so that none remembers the contents of this disk. The node must rejoin, catch up and serve its
+    /// clients. This used to fail when it repeated boot counts that the cluster had already seen.
     fn forget_the_copy(&mut self, node: NodeId) {
         let others = self.machines.iter().filter(|machine| machine.wanted && machine.id != node);
         for id in others.map(|machine| machine.id).collect::<Vec<_>>() {
@@ -119,8 +119,8 @@ impl World {
         }
     }
 
-    /// All lose power at once, and their memories with it. One comes back with an old disk, so its log ends behind the
-    /// others'; these have lost the snapshots under theirs. Together they have everything, and must find together (32).
+    /// Cuts the power of all nodes. One restarts with an old disk and therefore a shorter log. The others restart with damaged
+    /// base snapshots. Together they still have all data, so the cluster must recover (invariant 32).
     fn bereave(&mut self, node: NodeId, last: Index, copy: &Copy) -> bool {
         let all: Vec<NodeId> = self.machines.iter().filter(|m| m.wanted).map(|m| m.id).collect();
         let others: Vec<(NodeId, Index)> = self
@@ -147,7 +147,7 @@ impl World {
         true
     }
 
-    /// 6: who remembers more of a disk than it presents refuses it, and goes on doing so until it is replaced.
+    /// Invariant 6: a leader must reject a disk that holds less than it has acknowledged. The disk is then replaced.
     pub(super) fn watch_the_copy(&mut self) {
         let Some((voice, since)) = self.epilogue.back else { return };
         let leader = self.leader();
@@ -162,14 +162,14 @@ impl World {
             self.start_after(node, Nanos::from_millis(50));
             self.agenda.push_back((node, Some(Role::Learner)));
             self.agenda.push_back((node, Some(Role::Voter)));
-            self.enter(Phase::Rest); // Time to catch up anew.
+            self.enter(Phase::Rest); // Restart the time limit for catching up.
         } else if self.now.since(since) > NOTICE_MAX {
             self.fail(format!("6: nobody refuses node {}, whose disk was put back to an old copy", voice.id));
         }
     }
 
-    /// Damages every copy of one batch above all snapshots, on disks that are known to have held it. False: there
-    /// is none.
+    /// Damages every copy of one batch that no snapshot covers and that all disks record as durable, or else all snapshots.
+    /// Returns false if no batch qualifies.
     pub(super) fn lose_all_copies(&mut self) -> bool {
         let nodes: Vec<NodeId> = self.machines.iter().filter(|m| m.wanted).map(|m| m.id).collect();
         let (params, decided) = (self.swarm.params, self.oracles.decided());
@@ -178,14 +178,14 @@ impl World {
             let expect = Expect { cluster: Some(CLUSTER), node: Some(node) };
             let disk = &mut self.machine(node).disk;
             let Ok(found) = journal::examine(disk, &params, expect) else { return false };
-            // Of the members of today: who left may have a copy, and is waited for.
+            // The batch must follow the last membership change. Otherwise the nodes would wait for a former member's copy.
             if !found.report.unknown.is_empty() {
-                return false; // It would have to find out about that one first.
+                return false; // The node would have to resolve the unknown slot first.
             }
             let changes = |head: &BatchHead| head.flags & flag::CONFIG != 0;
             let newest = found.log.slots().filter_map(|slot| slot.head).filter(changes).last();
             from = from.max(found.sup.marks.base.index).max(newest.map_or(Index(0), |head| head.index));
-            from = from.max(found.snapshots.last().copied().unwrap_or_default()); // What it covers nobody misses.
+            from = from.max(found.snapshots.last().copied().unwrap_or_default()); // A snapshot replaces its batches.
             upto = upto.min(found.report.watermark);
             places.push((node, found.sup.marks.base.index, found.log));
         }
@@ -211,14 +211,14 @@ impl World {
         true
     }
 
-    /// Damages every snapshot, those under the logs and those beside them.
+    /// Damages every snapshot, whether or not it is the base of a log.
     fn lose_all_snapshots(&mut self, bases: Vec<(NodeId, Index)>) -> bool {
         self.say(|| format!("every snapshot is damaged: {bases:?}"));
         for (node, _) in bases {
             let disk = &mut self.machine(node).disk;
             let files: Vec<File> = disk.platter().keys().copied().collect();
             for file in files.into_iter().filter(|file| file.snapshot().is_some()) {
-                disk.flip(file, 0, 1); // Not the bit that was flipped when it was lost before: that would heal it.
+                disk.flip(file, 0, 1); // Bit 0 may be flipped already, and a second flip would repair it.
             }
             self.start_after(node, Nanos::from_millis(10));
         }
@@ -227,7 +227,7 @@ impl World {
         true
     }
 
-    /// 5, 19: nobody leads, nobody gives the batch up, and somebody says which one it is.
+    /// Invariants 5 and 19: no node leads, no node drops the lost batch, and some node reports it.
     pub(super) fn watch_the_doomed(&mut self, too_long: bool) {
         let lost = self.epilogue.lost;
         let name = if lost.0 == 0 { "snapshot".into() } else { format!("batch {lost} ") };
@@ -241,7 +241,7 @@ impl World {
         for machine in &self.machines {
             let Some(process) = &machine.process else { continue };
             let replica = process.core.order.replica();
-            // Whoever is still loading, or has not come so far in its log, has not found out.
+            // A node that is still starting, or has not reached the batch, has not found the damage yet.
             let leads = replica.is_leader() && !replica.is_starting() && process.core.apply.applied() >= lost;
             if leads || replica.last() < lost {
                 let (node, last) = (machine.id, replica.last());
@@ -256,8 +256,9 @@ impl World {
         }
     }
 
-    /// Nobody leads, and all disks together do not have what was decided: a batch is lost on one, the snapshot over it
-    /// on another, and no third came so far. The world may end so, but only in words: whoever waits must have said why.
+    /// Ends the run if there is no leader and committed data is missing from all disks. For example, one disk has lost a batch,
+    /// another has lost the snapshot that covers it, and the third never had either. The run passes only if a node reports the
+    /// impasse.
     pub(super) fn ends_unled(&mut self) -> bool {
         if self.leader().is_some() || self.is_all_somewhere() {
             return false;
@@ -273,15 +274,15 @@ impl World {
         true
     }
 
-    /// A whole snapshot, or the beginning of all, and every decided batch behind it lie on one disk or another, where
-    /// their journals find them.
+    /// Whether the journals together can recover all committed batches after the newest intact snapshot, or from index 1 if there
+    /// is none.
     fn is_all_somewhere(&mut self) -> bool {
         let params = self.swarm.params;
         let (mut from, mut whole) = (Index(0), BTreeSet::new());
         for machine in &mut self.machines {
             let expect = Expect { cluster: Some(CLUSTER), node: Some(machine.id) };
             let Ok(found) = journal::examine(&mut machine.disk, &params, expect) else { continue };
-            let base = found.sup.marks.base.index; // What lies below it yet belongs to no log any more.
+            let base = found.sup.marks.base.index; // Batches up to the base are no longer part of the log.
             let present = found.log.slots().filter(|slot| slot.is_present() && slot.index > base);
             whole.extend(present.map(|slot| slot.index));
             let files: Vec<File> = machine.disk.platter().keys().copied().collect();
@@ -296,16 +297,16 @@ impl World {
         (from.0 + 1..=self.oracles.decided().0).all(|index| whole.contains(&Index(index)))
     }
 
-    /// The batch that this node lacks was never decided, and no disk of the world tells one of its index whole, where its
-    /// node would look: one held it alone, or with others whose writes power loss has torn, and lost it to damage.
+    /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the only complete copy is
+    /// damaged, and any other copies were torn by a power loss.
     pub(super) fn is_dead_end(&self, node: NodeId) -> bool {
         let Some(replica) = self.replica_of(node) else { return false };
         let Some(lost) = replica.log().first_unknown() else { return false };
-        // One of an older epoch that was cut is of no use.
+        // A truncated batch from an older epoch cannot replace the lost one.
         let epoch = replica.log().head(lost).map(|head| head.epoch);
         let tells = |machine: &Machine| match &machine.process {
             None => machine.disk.tells(lost, epoch),
-            // What an earlier use of a segment has left is nobody's.
+            // Leftovers from an earlier use of a segment do not count.
             Some(process) => process.core.store.log().place(lost).is_some_and(|place| {
                 machine.disk.tells_at(File::Segment(place.file), place.page as usize, lost, epoch)
             }),

@@ -1,7 +1,6 @@
-//! What goes wrong in one world: a random subset of faults, at random rates, drawn from the seed.
+//! Draws the faults of one world, and their rates, from the seed.
 //!
-//! A world that has every fault at once hides those that need calm around them, so each seed takes some and leaves
-//! the rest (swarm testing).
+//! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm testing).
 
 use quorate_base::{NodeId, Rng};
 use quorate_journal::Params;
@@ -11,7 +10,7 @@ use crate::net::Weather;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident,)*) => {
-        /// Something that the world does to its nodes at a moment of its choice.
+        /// A fault that the world injects at a random time.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Fault {
             $($(#[$doc])* $kind,)*
@@ -24,7 +23,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// A process dies; its machine and page cache live on.
+    /// A process dies. Its machine and page cache survive.
     Crash,
     /// A machine loses power: writes in flight vanish, land or tear.
     PowerLoss,
@@ -32,84 +31,83 @@ kinds! {
     CrashAll,
     /// A machine loses power, and again while it recovers.
     CrashInRecovery,
-    /// A process stands still for a while.
+    /// A process is paused for a while.
     Pause,
     /// A process gets a hundredth of its core for a while.
     SlowCore,
-    /// One node, cut off.
+    /// One node is partitioned from all others.
     Isolate,
     IsolateLeader,
-    /// Any minority, cut off.
+    /// A random minority is partitioned from the rest.
     Minority,
-    /// Each node hears its two neighbours only.
+    /// Each node reaches only its two neighbours.
     Ring,
-    /// Two halves, and one node that hears both.
+    /// The cluster splits in two, and one node reaches both parts.
     Bridge,
-    /// One direction of one link.
+    /// One link is cut in one direction.
     OneWay,
-    /// One link, cut and restored again and again.
+    /// One link is repeatedly cut and restored.
     Flap,
-    /// All links held one after the other, released in random order.
+    /// All links stall and resume in random order.
     Swizzle,
-    /// The links of a living leader are closed.
+    /// The leader's connections are reset while it keeps running.
     CloseLeaderLinks,
-    /// They are, and something on its machine refuses new ones in its stead: it looks dead, and lives.
+    /// Like `CloseLeaderLinks`, and new connections are refused. The leader appears dead but keeps running.
     Reject,
-    /// Every link breaks, several times: everything is sent again.
+    /// All connections are reset several times, which forces retransmissions.
     Storm,
-    /// Bits at rest change: header zone, body, padding, superblock copy, snapshot.
+    /// A stored bit flips in a header, a body, padding, a superblock copy or a snapshot.
     Rot,
     /// A sector at rest becomes unreadable.
     BadSector,
-    /// A region returns to what it held a while ago.
+    /// A page reverts to its earlier contents.
     Rollback,
     /// A disk fails every request for a while.
     DeadDisk,
-    /// No room for new files for a while.
+    /// A disk is full for a while.
     FullDisk,
-    /// A disk a hundred times slower for a while, or for the whole storm.
+    /// A disk is a hundred times slower for a while, or for the whole storm.
     SlowDisk,
     /// A wall clock jumps by up to ten years.
     WallJump,
     /// A monotonic clock runs up to a tenth too fast or too slow.
     Drift,
-    /// The leader is asked to hand over.
+    /// The leader receives a request to transfer leadership.
     Transfer,
     /// A member leaves, joins, or is replaced.
     Members,
     /// A disk is replaced by an empty one.
     Wipe,
-    /// The leader is asked for a snapshot.
+    /// The leader receives a request to take a snapshot.
     Snapshot,
-    /// The newest batch on a disk rots, and its machine loses power before anybody reads it.
+    /// The newest committed batch on a disk is corrupted, and the machine loses power before the batch is read.
     RotTail,
-    /// A snapshot rots and its machine loses power, as soon as nobody else has lost anything.
+    /// A snapshot is corrupted and its machine loses power. This fault waits until all other nodes are intact.
     RotSnapshot,
-    /// The leader is cut off with its clients, its disk slow: what nobody else has is torn by a loss of power, or still on
-    /// its way when it comes back.
+    /// The leader is partitioned with its clients, and its disk is slow. Its unreplicated writes are torn by a power loss, or are
+    /// still in flight when the partition heals.
     LoneTail,
-    /// Body and frame of a batch rot, of which the superblock says that it was durable.
+    /// Both body and frame are corrupted in a batch that the superblock records as durable.
     RotBoth,
-    /// The next node that does this or that (cuts its log, promises, leads, ...) is struck at that moment.
+    /// A fault hits the next node that reaches a chosen `Moment`, such as truncating its log or winning an election.
     AtMoment,
-    /// Whoever is elected next is struck as soon as it leads, several times in a row.
+    /// A fault hits each of the next few leaders right after its election.
     ShortReigns,
-    /// The leader is cut off with its clients, and its disk stalls: it comes back with writes in flight that nobody
-    /// else has.
+    /// The leader is partitioned with its clients, and its disk stalls. It rejoins with unreplicated writes in flight.
     LongTail,
-    /// The leader hands over and is cut off before it hears of it: two lead for a while, and both have clients.
+    /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have clients.
     TwoReigns,
-    /// Everybody but the leader, and one that has not heard it for long, starts anew, and the leader is cut off: what
-    /// they promised it before they do not know.
+    /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the leader's
+    /// lease, and the leader is partitioned.
     Forgetful,
-    /// A follower's words take long, and it hears nothing meanwhile: they reach a leader that has another epoch.
+    /// A follower is isolated and its messages are delayed. They reach the leader in a later epoch.
     LateWords,
-    /// The leader is cut off with its clients, and of what it writes half stays under way until others have had it cut
-    /// that, and have sent what comes in its place.
+    /// The leader is partitioned with its clients. Half of its disk writes stay in flight until a new leader has truncated those
+    /// batches and sent their replacements.
     LateWrite,
 }
 
-/// One world's choice.
+/// The faults and parameters of one world.
 #[derive(Clone, Debug)]
 pub struct Swarm {
     pub voters: u8,
@@ -121,39 +119,39 @@ pub struct Swarm {
     pub weather: Weather,
     pub heartbeat_ms: u64,
     pub patience_ms: u64,
-    /// Reads by the leader's clock.
+    /// The leader serves reads under a lease.
     pub lease: bool,
     pub batch_bytes: usize,
     pub in_flight: u64,
     pub snapshot_bytes: u64,
     pub keep: u64,
     pub lanes: u8,
-    /// Machines get newer builds as they restart, and older ones again, while the cluster may still go back.
+    /// Nodes may restart with a newer build, or with the older one until the cluster raises its feature level.
     pub upgrades: bool,
-    /// The node whose disk may vanish; in the minority of every region.
+    /// The node that may lose its whole disk. It belongs to every region's minority.
     pub cursed: Option<NodeId>,
-    /// Faults at least, before the world heals.
+    /// The number of faults to inject before healing starts.
     pub faults: u64,
-    /// At the end an old copy of a disk is put back in its place.
+    /// At the end, a disk is restored from an old copy.
     pub puts_back: bool,
     /// At the very end every copy of one batch is damaged.
     pub is_doomed: bool,
-    /// Strangers pass for members: so operators name each member's disk, or any would do.
+    /// Non-members impersonate members. The configuration must then name each member's disk, or any disk would be accepted.
     pub has_strangers: bool,
     /// Members prove to each other that they have the cluster's secret.
     pub has_secret: bool,
-    /// Clients of the ZooKeeper door come beside those of the native one, and quotas are enforced.
+    /// There are ZooKeeper clients besides the native ones, and quotas are enforced.
     pub has_keepers: bool,
     /// There are clients of the etcd door.
     pub has_etcds: bool,
-    /// Of the Consul door.
+    /// There are clients of the Consul door.
     pub has_consuls: bool,
-    /// Of each machine; from three on a node has several threads.
+    /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
 }
 
 impl Swarm {
-    /// A tenth of the worlds have small disks, which log and snapshots fill: until the world heals, some take no more data.
+    /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the storm.
     fn crowd(mut self, rng: &mut Rng) -> Swarm {
         if rng.chance(0.1) {
             self.params.segments_max = rng.between(6, 16) as u32;
@@ -171,7 +169,7 @@ impl Swarm {
     fn draw_all(rng: &mut Rng) -> Swarm {
         let voters = *rng.pick(&[1, 3, 3, 3, 5, 5]);
         let share = 0.15 + 0.5 * rng.unit();
-        // For what chance alone would hardly ever bring; by a chance of their own, so that other worlds stay what they are.
+        // Some choices use a separate generator, so that they do not change the other draws of existing seeds.
         let mut apart = rng.clone();
         let has = |&kind: &Fault| match kind {
             Fault::RotSnapshot | Fault::LoneTail | Fault::LateWrite => apart.chance(0.2),
@@ -223,7 +221,7 @@ impl Swarm {
         };
         let (batch_bytes, in_flight) = (1 << rng.between(8, 14), rng.between(1, 6));
         let window_batches = rng.between(2, 8) as u32;
-        // Some so small that what is under way when the log is all but full, or a few short epochs, take more than one.
+        // Some segments are so small that the batches in flight on a nearly full log, or a few short epochs, span several.
         let slots = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
         let header_slots = 2 + slots as u32;
         let bodies = (slots + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
@@ -255,7 +253,7 @@ impl Swarm {
             cursed,
             faults: rng.between(10, 25),
             puts_back: voters > 1 && rng.chance(0.1),
-            // With one voter nothing of the log may rot before: it is the only copy.
+            // More likely with one voter, whose only copy of the log cannot be damaged earlier in the run.
             is_doomed: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
             lease: rng.chance(0.3),
             has_strangers: false,

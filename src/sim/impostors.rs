@@ -1,5 +1,5 @@
-//! Strangers that were members and still have the cluster's secret (`--strangers`). They pass orders on, each by the key of
-//! its old disk, and call themselves members.
+//! Removed members that still have the cluster's secret (`--strangers`). They forward admin orders signed with the keys of their
+//! old disks, and impersonate current members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,26 +13,26 @@ use quorate_replica::Hello;
 use crate::net::{NetNews, stranger};
 use crate::world::World;
 
-/// A conversation that a stranger has begun.
+/// The state of a connection that an impostor has opened.
 pub struct Talk {
     with: NodeId,
     proofs: Proofs,
     about: About,
     heard: Vec<u8>,
-    /// What it says next, and whether what it said before has left.
+    /// The bytes to send next. `is_free` is set when the previous send has completed.
     next: Vec<u8>,
     is_free: bool,
 }
 
 enum About {
     Order(Question),
-    /// It calls itself a member, and has this to say once it is believed.
+    /// Impersonates a member with this greeting, and sends these messages after authentication.
     Call(Box<Hello>, Vec<u8>),
 }
 
 pub type Talks = BTreeMap<(usize, ConnId), Talk>;
 
-/// Where a node's admin door would hear of orders.
+/// Receives forwarded orders in place of the node's admin door.
 pub struct Counter {
     asked: Rx<(ConnId, Asked)>,
     _said: Tx<(ConnId, Vec<u8>)>,
@@ -45,12 +45,12 @@ impl Counter {
     }
 }
 
-/// What all members of these worlds have.
+/// The cluster secret that all members share.
 pub fn secrets() -> Secrets {
     Secrets::new(b"the secret of this world", false).expect("it is long enough")
 }
 
-/// Of the disk that was formatted as this incarnation.
+/// The directory key of the disk with this incarnation.
 pub fn dir_key(disk: MemberId) -> Arc<DirKey> {
     let mut seed = [disk.id.0; DirKey::SEED];
     seed[..8].copy_from_slice(&disk.incarnation.0.to_le_bytes());
@@ -58,13 +58,13 @@ pub fn dir_key(disk: MemberId) -> Arc<DirKey> {
 }
 
 impl World {
-    /// `None`: no member has been removed.
+    /// Picks a removed member, if there is one.
     fn former(&mut self) -> Option<MemberId> {
         let former = self.strangers.as_ref().map_or(&[][..], |strangers| &strangers.former);
         if former.is_empty() { None } else { Some(*self.dice.pick(former)) }
     }
 
-    /// A member of whom this node knows the key, by what is decided.
+    /// Picks another member whose key is in the committed configuration of node `to`.
     fn keyed_member(&mut self, to: NodeId) -> Option<MemberId> {
         let replica = self.machines[usize::from(to.0) - 1].replica()?;
         let members = replica.log().config_of(replica.commit()).1.members().iter();
@@ -74,7 +74,7 @@ impl World {
         if all.is_empty() { None } else { Some(*self.dice.pick(&all)) }
     }
 
-    /// Passes an order on, or calls in a member's name. False: there is no removed member.
+    /// Forwards an order or impersonates a member. Returns false if no suitable identity exists.
     pub(super) fn impose(&mut self, at: usize, conn: ConnId, hello: Hello, words: &[u8]) -> bool {
         let Some(disk) = self.former() else { return false };
         let salt = std::array::from_fn(|_| self.dice.next_u64() as u8);
@@ -83,7 +83,7 @@ impl World {
         let with = hello.to;
         let mut next = Vec::new();
         let about = if self.dice.chance(0.5) {
-            // The oracle reads who it is.
+            // The order includes the real sender for `judge_orders`.
             let page = format!("order DELETE /member/{} {} {}", hello.to, disk.id, disk.incarnation.0);
             let question = Question::Page(page);
             next = question.encode();
@@ -136,8 +136,8 @@ impl World {
         self.go_on_talking(at, conn);
     }
 
-    /// Only strangers pass orders on in these worlds. A node may carry one out only if its sender's disk is still a member,
-    /// as far as this node knows, or if no keys are recorded yet.
+    /// Checks the orders that a node has accepted. In these worlds they all come from impostors. A node may accept one only if
+    /// its log still lists the sender's disk as a member, or if no keys are recorded yet.
     pub(super) fn judge_orders(&mut self, node: NodeId) {
         let Some(process) = &mut self.machines[usize::from(node.0) - 1].process else { return };
         let Some(counter) = &mut process.counter else { return };

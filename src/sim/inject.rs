@@ -1,4 +1,4 @@
-//! Carrying out faults, and taking them back.
+//! Injects faults and ends them.
 
 use quorate_base::ports::File;
 use quorate_base::{Incarnation, Membership, Nanos, NodeId, PAGE, Role, Step};
@@ -12,29 +12,29 @@ use crate::phases::Phase;
 use crate::schemes::Blow;
 use crate::world::{Event, World};
 
-/// The end of a fault that lasts.
+/// A scheduled action that ends or continues a fault.
 #[derive(Debug)]
 pub enum Undo {
-    /// These links are whole again.
+    /// Restores these links.
     Links(Vec<(NodeId, NodeId)>),
-    /// Dials to the node that lives are answered by itself again.
+    /// Ends `Fault::Reject`: the node accepts connections again.
     Reject,
-    /// The end of everybody's reach to this node.
+    /// Partitions this node, with a probability of one half.
     Reach(NodeId),
     Speed(NodeId),
     Disk(NodeId),
     Clock(NodeId),
-    /// Cut and restored in turn, so many times more.
+    /// Toggles the link this many more times.
     Flap(NodeId, NodeId, u32),
     Storm(u32),
-    /// A snapshot rots as soon as one may; after so many looks it is given up.
+    /// Corrupts a snapshot as soon as that is safe. Gives up after this many attempts.
     RotSnapshot(u32),
-    /// Whoever leads is asked to hand over to this node.
+    /// Requests a transfer of leadership to this node.
     HandBack(NodeId),
-    /// The second part of `Forgetful`, and the third: this leader, and who has not heard it.
+    /// The second and third steps of `Fault::Forgetful`. The fields are the leader and the follower that loses contact with it.
     Deafen(NodeId, NodeId),
     Forget(NodeId, NodeId),
-    /// What a page held is put back, on this disk and not on one that has replaced it.
+    /// Restores a page's old contents, unless the disk has been replaced since.
     Rollback {
         node: NodeId,
         disk: u32,
@@ -45,7 +45,7 @@ pub enum Undo {
 }
 
 impl World {
-    /// One fault of those that this world has.
+    /// Injects one of this world's faults, chosen at random.
     pub fn inject(&mut self) {
         let fault = *self.dice.pick(&self.swarm.kinds);
         let running: Vec<NodeId> =
@@ -107,7 +107,7 @@ impl World {
             }
             Fault::Storm => self.undo(Undo::Storm(5)),
             Fault::Rot | Fault::BadSector | Fault::Rollback => self.damage(node, fault, long),
-            Fault::DeadDisk if self.machine(node).disk.lands_all => {} // It would cost this one its snapshot.
+            Fault::DeadDisk if self.machine(node).disk.lands_all => {} // This disk may hold the only intact copy of a batch that was corrupted elsewhere.
             Fault::DeadDisk if self.rotted.is_some_and(|other| other != node) => {}
             Fault::DeadDisk => {
                 self.machine(node).disk.habits.dead = true;
@@ -119,7 +119,7 @@ impl World {
             }
             Fault::SlowDisk => {
                 self.machine(node).disk.habits.slowness = 100;
-                // In every third world it stays so until peace comes.
+                // In every third world, the disk stays slow until the storm ends.
                 if !self.seed.is_multiple_of(3) {
                     self.schedule(long, Event::Undo(Undo::Disk(node)));
                 }
@@ -137,7 +137,7 @@ impl World {
             }
             Fault::Transfer => {
                 self.ask(leader, Ask::Transfer(None));
-                // Perhaps it never hears what has become of it.
+                // The leader may be partitioned before it learns the result.
                 let soon = Nanos(1000 * self.dice.between(1, 20_000));
                 self.schedule(soon, Event::Undo(Undo::Reach(leader)));
             }
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// The process stands still, if there is one: the next one does not begin so.
+    /// Pauses the node's process, if it has one. A restarted process is not paused.
     pub(super) fn pause(&mut self, node: NodeId, long: Nanos) {
         if self.machine(node).process.is_none() {
             return;
@@ -245,8 +245,8 @@ impl World {
         }
     }
 
-    /// A disk is lost and not yet made good: what others tear then may be the last copies, and nobody could tell
-    /// whether it was acknowledged. Of five one more may lose what it likes.
+    /// Prevents torn writes on the other disks while a lost disk is being replaced. They may hold the last copies of a batch, and
+    /// no node could determine whether it was acknowledged. With five voters, one more disk may still tear writes.
     fn spare_the_last_copies(&mut self) {
         let blank =
             |node| self.agenda.iter().any(|(other, role)| *other == node && *role == Some(Role::Voter));
@@ -294,7 +294,7 @@ impl World {
         self.cut(links, long);
     }
 
-    /// Held one after the other, let go in another order.
+    /// Stalls every link for a random time.
     fn swizzle(&mut self, nodes: &[NodeId], long: Nanos) {
         for a in nodes {
             for b in nodes.iter().filter(|b| *b != a) {
@@ -304,7 +304,7 @@ impl World {
         }
     }
 
-    /// Connections of these nodes break; the nodes live on.
+    /// Resets the connections of these nodes, which keep running.
     fn break_links(&mut self, nodes: &[NodeId]) {
         self.net.now = self.now;
         let all: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
@@ -317,7 +317,7 @@ impl World {
 
     // Disks.
 
-    /// Damage at rest, where the atlas permits it.
+    /// Corrupts a stored page where the atlas permits it.
     fn damage(&mut self, node: NodeId, fault: Fault, long: Nanos) {
         for _ in 0..20 {
             let disk = &self.machines[usize::from(node.0) - 1].disk;
@@ -333,7 +333,7 @@ impl World {
             }
             let image = &disk.platter()[&file][page * PAGE..(page + 1) * PAGE];
             if image.iter().all(|&byte| byte == 0) && self.dice.chance(0.9) {
-                continue; // Damage to nothing shows nothing.
+                continue; // Damage to an empty page tests little.
             }
             self.say(|| format!("  {file}, page {page} of node {node}"));
             match fault {
@@ -352,14 +352,14 @@ impl World {
         }
     }
 
-    /// The cursed node comes back with an empty disk, and joins anew.
+    /// Restarts the `cursed` node with an empty disk and adds it to the cluster again.
     fn replace_disk(&mut self) {
         let Some(node) = self.swarm.cursed else { return };
         if !self.agenda.is_empty() || self.machines[usize::from(node.0) - 1].process.is_none() {
             return; // One at a time.
         }
         if !self.others_are_sound(node) {
-            return; // What another one has lost may stand on this disk alone.
+            return; // This disk may hold the only copy of data that another node has lost.
         }
         self.tally.crashes += 1;
         self.kill(node, true);
@@ -371,16 +371,16 @@ impl World {
         self.agenda.push_back((node, Some(Role::Voter)));
         self.spare_the_last_copies();
         if self.dice.chance(0.5) {
-            // Then the others have to elect, and the new disk is asked before anybody has named it.
+            // Force an election, so that the new disk receives vote requests before any configuration names it.
             let soon = Nanos(after.0 + self.dice.below(50_000_000));
             self.schedule(soon, Event::StrikeLeader(Blow::Power));
         }
     }
 
-    /// All other members run, and have lost nothing.
+    /// Whether all other members are running and have lost no data.
     pub(super) fn others_are_sound(&self, node: NodeId) -> bool {
         let mut others = self.machines.iter().filter(|machine| machine.wanted && machine.id != node);
-        // Founders that have not met are needed all together; one that is lost before is founded again, not replaced.
+        // All founders are required until they have met. A founder lost before that cannot be replaced by a membership change.
         let met = |replica: &Replica| !replica.config().is_open();
         let sound = |replica: &Replica| {
             let settled = replica.log().config_at() <= replica.commit();
@@ -401,7 +401,7 @@ impl World {
         }
     }
 
-    /// A newcomer for the highest founding member, or that one back in place of the newcomer.
+    /// Plans to replace the highest-numbered founder with a new node, or the reverse.
     pub(super) fn plan_change(&mut self) {
         if !self.agenda.is_empty() {
             return;
@@ -424,7 +424,7 @@ impl World {
         self.agenda.push_back((out, None));
     }
 
-    /// Asks the leader for what is still to be changed, all of it or the next step, until it is committed.
+    /// Sends the pending membership changes to the leader, all at once or one by one, until they are committed.
     pub fn work_on_agenda(&mut self) {
         self.spare_the_last_copies();
         if self.agenda.is_empty() {
@@ -445,7 +445,7 @@ impl World {
                     || role == Some(Role::Learner) && !self.swarm.has_strangers
                     || member.is_some_and(|member| member.incarnation == incarnation))
         };
-        // A plan may have been through several of them since the last look: what counts is each node's last.
+        // Several steps may have completed since the last call, so check only each node's last step.
         let all: Vec<(NodeId, Option<Role>)> = self.agenda.iter().copied().collect();
         let is_done = |count: &usize| {
             let head = &all[..*count];
@@ -473,15 +473,15 @@ impl World {
         };
         let count = if self.seed.is_multiple_of(2) { 1 } else { all.len() };
         let steps: Vec<Step> = all[..count].iter().map(step).collect();
-        // An operator in a hurry asks twice.
+        // Simulate an operator who repeats the request.
         for _ in 0..if self.dice.chance(0.3) { 2 } else { 1 } {
             self.ask(leader, Ask::Members(steps.clone()));
         }
     }
 
-    // Peace.
+    // Healing.
 
-    /// All faults end; what they have left behind stays.
+    /// Ends all faults. Existing damage remains.
     pub fn calm(&mut self) {
         self.net.now = self.now;
         self.net.heal();

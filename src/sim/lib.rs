@@ -1,7 +1,15 @@
-//! A world of one seed and one thread: virtual clock, disks, network and clients around the stages that ship.
+//! A deterministic simulator that runs the production stages on a virtual clock, virtual disks and a virtual network.
 //!
-//! Everything that happens is an event in one heap; whatever is left open is drawn from the seed. The same seed
-//! gives the same trace, byte for byte, so a failure is replayed by its number.
+//! Start with [`world::World`], which holds one simulated cluster and its clients, and [`run::run`], which runs one seed. A world
+//! runs on one thread, takes all its events from one heap, and draws every random choice from its seed. The same seed gives the
+//! same trace, byte for byte, so `quorate-sim --seed S --trace` replays a failure.
+//!
+//! Terms used in this crate:
+//!
+//! - A *swarm* is the set of faults and parameters that a seed has drawn.
+//! - The *storm* is the first phase of a run, in which faults are injected.
+//! - An *oracle* checks an invariant. Failure messages begin with the invariant's number, which `README.md` explains.
+//! - *Clients* use the register realm directly. *Callers* and *guests* speak real protocols over the virtual network.
 
 pub mod atlas;
 pub mod callers;

@@ -1,4 +1,4 @@
-//! How processes begin and end: a directory is opened or refuses, a process dies alone or with its machine.
+//! Starts and kills the simulated processes.
 
 use quorate_base::{Nanos, NodeId};
 use quorate_journal::OpenError;
@@ -29,7 +29,7 @@ impl World {
                 self.oracles.restarted(node);
                 let machine = &self.machines[usize::from(node.0) - 1];
                 let process = machine.process.as_ref().expect("just opened");
-                // A frame that was healed may have gone astray since.
+                // Skip the check after misdirected I/O, which may have hit a frame that recovery repaired.
                 if machine.disk.misdeeds.misdirected == lies
                     && let Err(why) =
                         self.oracles.opened(node, process.core.store.log(), report.watermark, &machine.disk)
@@ -37,15 +37,15 @@ impl World {
                     return self.fail(why);
                 }
                 self.net.start(node);
-                self.witness(node); // From now on.
+                self.witness(node); // Start recording applied batches.
                 self.wake(node, Nanos(0));
             }
             Err(why) => self.on_refusal(node, why),
         }
     }
 
-    /// The feature level of the build with which a node starts. Some operators try a new release on a few nodes, and go
-    /// back: until all have it that is allowed, and what a node does then must not differ from what the others do.
+    /// Picks the feature level of the build with which a node starts. Operators may try a new release and roll it back until all
+    /// nodes have it. Until then, old and new builds must behave alike.
     fn build_for(&mut self, node: NodeId) -> u16 {
         let before = self.machines[usize::from(node.0) - 1].newest;
         match self.swarm.upgrades {
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// A directory that will not open.
+    /// Handles a failure to open the data directory.
     fn on_refusal(&mut self, node: NodeId, why: OpenError) {
         let dead = self.machine(node).disk.habits.dead;
         let again = Nanos::from_millis(self.dice.between(20, 200));
@@ -72,7 +72,7 @@ impl World {
         self.start_after(node, again);
     }
 
-    /// The process ends, with its machine's power or without.
+    /// Kills the node's process. With `power`, the machine also loses power.
     pub fn kill(&mut self, node: NodeId, power: bool) {
         let doors = self.doors();
         let machine = &mut self.machines[usize::from(node.0) - 1];

@@ -1,5 +1,4 @@
-//! One machine: a disk that outlives its processes, clocks of its own, and at times a process that runs the
-//! shipping stages on virtual ports.
+//! A simulated machine: a disk, clocks, and at most one process, which runs the production stages on virtual ports.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -41,12 +40,12 @@ use crate::schemes::Sight;
 
 pub const CLUSTER: ClusterId = ClusterId(0x51a7);
 
-/// What a machine's clocks say: the monotonic one drifts, the wall clock jumps.
+/// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     since: Nanos,
     local: Nanos,
-    /// Per thousand.
+    /// The clock's speed in thousandths. 1000 is exact.
     rate: u64,
     wall_ms: i64,
 }
@@ -60,7 +59,7 @@ impl Clock {
         Nanos(self.local.0 + (now.0 - self.since.0) / 1000 * self.rate)
     }
 
-    /// When this clock shows `local`, or a little later. A slow one never shows the last times that there are.
+    /// The world time at which this clock shows `local`, rounded up. Saturates on overflow.
     pub fn global(&self, local: Nanos) -> Nanos {
         let span = (local.0.saturating_sub(self.local.0) / self.rate).saturating_mul(1000);
         Nanos(self.since.0.saturating_add(span).saturating_add(1_000_000 / self.rate + 1000))
@@ -79,7 +78,7 @@ impl Clock {
     }
 }
 
-/// Something that has happened to a process that stands still.
+/// An I/O event for a process. Events are queued while the process is paused.
 #[derive(Debug)]
 pub enum News {
     Net(NetNews),
@@ -90,40 +89,40 @@ pub struct Process {
     pub core: Core,
     pub under_way: Vec<UnderWay>,
     pub edges: Vec<Lanes>,
-    /// Where clients of the native and the ZooKeeper door come in, in worlds that have any.
+    /// The real edge stage with its doors, in worlds that have protocol clients.
     pub front: Option<Edge>,
-    /// Where it has several.
+    /// Set if the machine has several cores.
     threads: Option<Threads>,
     pub admin: AdminEnd,
-    /// In worlds with strangers.
+    /// Receives forwarded orders in worlds with strangers.
     pub counter: Option<Counter>,
     pub serving: bool,
-    /// What became of changes of members that a test has asked for, by its tags.
+    /// The results of membership changes that a test requested, by tag.
     pub verdicts: Vec<(u64, Verdict)>,
 }
 
 pub struct Machine {
     pub id: NodeId,
-    /// Of its present disk.
+    /// The incarnation of the current disk.
     pub incarnation: Incarnation,
     pub disk: VirtualDisk,
     pub process: Option<Process>,
-    /// Grows with every start and end of a process: events of an earlier life are dropped.
+    /// Increases whenever a process starts or ends. Events that carry an older value are dropped.
     pub life: u64,
     pub clock: Clock,
     pub paused_until: Nanos,
-    /// Time that a turn takes is multiplied by it.
+    /// Multiplies the duration of each turn.
     pub slowness: u64,
     /// When the next turn is due.
     pub wake: Nanos,
-    /// What its disk had failed when this life began.
+    /// The disk's error count when the current process started.
     pub complaints: u64,
-    /// Turns in a row that asked for another at once.
+    /// The number of consecutive turns that requested another turn immediately.
     pub spins: u32,
     pub backlog: VecDeque<News>,
-    /// What it was at when it was last looked at.
+    /// The replica's state when the traps were last checked.
     pub sight: Sight,
-    /// A member of the cluster, or about to be: restarted when it dies.
+    /// The node is a member or is about to join, so it is restarted when it dies.
     pub wanted: bool,
     /// The newest feature level that the build installed here knows.
     pub newest: u16,
@@ -178,7 +177,7 @@ impl Ports for VirtualPorts<'_> {
     }
 }
 
-/// Sizes and times of a node in this world.
+/// The size limits and timeouts of a node in this world.
 pub fn tuning(swarm: &Swarm, seed: u64) -> Tuning {
     let mut tuning = Tuning { seed, ..Tuning::default() };
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
@@ -187,7 +186,7 @@ pub fn tuning(swarm: &Swarm, seed: u64) -> Tuning {
     tuning.order.batch_bytes = swarm.batch_bytes;
     tuning.order.in_flight = swarm.in_flight;
     tuning.order.feed_bytes = 4 * swarm.batch_bytes;
-    // Segments are so small that by its share of one each batch would call for a snapshot.
+    // Segments are so small that, without this minimum, every batch could trigger a snapshot.
     let slot = swarm.params.segment_bytes / u64::from(swarm.params.slots());
     tuning.order.snapshot_bytes = swarm.snapshot_bytes.max(2 * slot);
     tuning.order.snapshot_most = OrderLimits::of(&swarm.params).snapshot_most;
@@ -203,7 +202,7 @@ pub fn tuning(swarm: &Swarm, seed: u64) -> Tuning {
         tuning.kv_compacts = Some(32 << 10);
     }
     tuning.reap_every = Nanos::from_millis(300);
-    tuning.read_visits = 20; // Half of the listings are long.
+    tuning.read_visits = 20; // Low enough that half of the listings count as long reads.
     tuning
 }
 
@@ -232,7 +231,8 @@ impl Machine {
         self.process.as_ref().map(|process| process.core.order.replica())
     }
 
-    /// Opens the directory and wires the stages. What recovery found comes back. `guests`: it has a door for them.
+    /// Opens the data directory, connects the stages, and returns the recovery report. With `guests`, the node also gets a real
+    /// edge with doors.
     pub fn open(&mut self, now: Nanos, swarm: &Swarm, seed: u64, guests: bool) -> Result<Report, OpenError> {
         let expect = Expect { cluster: Some(CLUSTER), node: Some(self.id) };
         self.disk.now = now;
@@ -290,7 +290,7 @@ impl Process {
         }
     }
 
-    /// Something has come for these stages from outside.
+    /// Wakes stages that have received an external event.
     pub fn ring(&self, places: &[Stage]) {
         self.threads.iter().for_each(|threads| places.iter().for_each(|place| threads.ring(*place)));
     }
@@ -303,7 +303,7 @@ impl Process {
         }
     }
 
-    /// Puts a client's request into a lane. False: the lane is full, nothing has happened.
+    /// Puts a client's request into a lane. Returns false, without any effect, if the lane is full.
     pub fn submit(&mut self, request: &Request) -> bool {
         let place = request.client % self.under_way.len();
         let ticket = Ticket { client: request.client, ticket: request.ticket };
@@ -363,7 +363,7 @@ fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
     let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), Arc::new(Board::new(origin.lane() + 1)));
     let passwords = Passwords::new(4, usize::from(origin.lane()) + 1);
-    // Leaders compact what is older than that.
+    // Leaders compact revisions older than this.
     let keep = Keep::Span(Nanos::from_millis(500).0);
     let allowance = swarm.has_etcds.then_some(Allowance { keep, ..Allowance::default() });
     let config = etcd::Config { allowance, ..etcd::Config::default() };
@@ -377,7 +377,7 @@ fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
     Edge::new(origin, Bounds::default(), Limits::default(), doors, lanes)
 }
 
-/// The port's form of an event; bytes are borrowed for the call.
+/// Converts `news` to a `NetEvent` that borrows its bytes, and passes it to `call`.
 pub fn with_event<R>(news: NetNews, call: impl FnOnce(NetEvent<'_>) -> R) -> R {
     match news {
         NetNews::Accepted { conn, from } => {

@@ -1,9 +1,8 @@
-//! A virtual network between the nodes: connections that keep order and lose nothing while they live, as TCP does,
-//! over links that delay, stall, break, or are cut in one direction or both.
+//! A virtual network. As in TCP, a connection delivers bytes in order and without loss until it breaks. The links beneath it can
+//! delay, stall, reset, or be cut in one or both directions.
 //!
-//! A cut link stalls what is sent; if it stays cut past the senders' patience, each side of a connection gives up
-//! for itself and all that was in flight is lost. Repeats and reordering exist only above a connection, when
-//! senders dial again and resend.
+//! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times out on its own, and the bytes
+//! in flight are lost. Messages are duplicated or reordered only when a sender reconnects and retransmits.
 
 mod addresses;
 mod datagrams;
@@ -17,11 +16,11 @@ pub use addresses::{
 use quorate_base::ports::{Datagrams, Ended, Listener, Net};
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
 
-/// How the links behave. All chances are per buffer sent.
+/// The links' delays and fault rates. All probabilities are per buffer sent.
 #[derive(Clone, Debug)]
 pub struct Weather {
     pub delay_min_us: u64,
-    /// Added, exponentially distributed.
+    /// Added to the minimum, exponentially distributed.
     pub delay_mean_us: u64,
     /// A lost segment: the connection stalls for a retransmission, 200 to 1000 ms.
     pub loss: f64,
@@ -37,7 +36,7 @@ impl Default for Weather {
     }
 }
 
-/// What the network did so far.
+/// Counts the network's faults by kind.
 #[derive(Clone, Debug, Default)]
 pub struct Mishaps {
     pub resets: u64,
@@ -47,10 +46,10 @@ pub struct Mishaps {
     pub refused: u64,
 }
 
-/// Something the world's heap brings back at its time.
+/// A scheduled network event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetWork {
-    /// The head of what flows towards `side` of the connection arrives.
+    /// The first buffer in flight to `side` arrives.
     Arrive {
         pair: u64,
         side: usize,
@@ -60,13 +59,13 @@ pub enum NetWork {
         pair: u64,
         side: usize,
     },
-    /// `side` learns that the connection is over.
+    /// `side` learns that the connection has ended.
     Over {
         pair: u64,
         side: usize,
         why: Ended,
     },
-    /// `side` has waited long enough for a cut link.
+    /// `side` times out if the link is still cut.
     Patience {
         pair: u64,
         side: usize,
@@ -91,7 +90,7 @@ pub enum NetWork {
     Datagram(u64),
 }
 
-/// What a node is told; `ports::NetEvent` with its bytes owned.
+/// An event for a node. Like `ports::NetEvent`, but owns its bytes.
 #[derive(Debug)]
 pub enum NetNews {
     Accepted { conn: ConnId, from: SocketAddr },
@@ -108,15 +107,15 @@ pub enum NetNews {
 struct End {
     node: NodeId,
     conn: ConnId,
-    /// Bytes on their way here, with the time before which each piece does not arrive.
+    /// Buffers in flight to this end, each with its earliest arrival time.
     inbound: VecDeque<(Nanos, Vec<u8>)>,
-    /// The buffer this end has sent and not got back.
+    /// The buffer of the send in progress, which is returned on completion.
     sending: Option<Vec<u8>>,
     paused: bool,
     open: bool,
-    /// Closed after all that was sent: the other end learns of it behind the bytes.
+    /// This end was closed gracefully. The other end sees the close after the last byte.
     closing: bool,
-    /// What was under way is lost, and whatever is sent from here on; the news of it is on the way.
+    /// The connection was reset. Bytes in flight and later sends are lost, and an `Over` event is scheduled.
     broken: bool,
     /// An `Arrive` for this end is in the heap.
     arriving: bool,
@@ -125,16 +124,16 @@ struct End {
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     cut: bool,
-    /// Nothing moves before this time, though nothing is lost either.
+    /// The link delays all bytes until this time.
     clogged: Nanos,
-    /// Counts cuts, so that patience with an earlier one does not end a connection.
+    /// Counts cuts and restorations, so that the timeout of an earlier cut does not end a connection.
     cuts: u64,
 }
 
 #[derive(Debug, Default)]
 struct Port {
     up: bool,
-    /// The machine answers although its process does not.
+    /// The machine has power, so it refuses connections when no process listens.
     machine: bool,
     life: u64,
     generations: Vec<u32>,
@@ -147,7 +146,7 @@ pub struct VirtualNet {
     links: BTreeMap<(NodeId, NodeId), Link>,
     ports: BTreeMap<NodeId, Port>,
     flying: datagrams::Flying,
-    /// Dials to this node are refused, although it lives.
+    /// Connections to this node are refused although it is running.
     pub rejects: Option<NodeId>,
     next: u64,
     rng: Rng,
@@ -155,17 +154,17 @@ pub struct VirtualNet {
     pub mishaps: Mishaps,
     /// Links cut or restored so far.
     pub cuts: u64,
-    /// How often each machine was disturbed, and when last any was.
+    /// How often each machine was disturbed. `shaken_at` is the time of the latest disturbance.
     shakes: BTreeMap<NodeId, u64>,
     pub shaken_at: Nanos,
     pub now: Nanos,
     pub outbox: Vec<(Nanos, NetWork)>,
 }
 
-/// Bytes on their way to one end beyond which its sender gets no buffer back.
+/// With more than this many bytes in flight to one end, a send completes only after delivery.
 const WINDOW: usize = 256 << 10;
 
-/// How long a dial waits for an answer.
+/// The timeout of a connection attempt.
 const DIAL_LIMIT: Nanos = Nanos(1_000_000_000);
 
 impl VirtualNet {
@@ -189,7 +188,7 @@ impl VirtualNet {
         }
     }
 
-    /// Something is about to hold up this machine, or what is on its way to it.
+    /// Records a disturbance that will delay this machine or its traffic.
     pub fn shake(&mut self, node: NodeId) {
         *self.shakes.entry(node).or_default() += 1;
         self.shaken_at = self.now;
@@ -199,7 +198,7 @@ impl VirtualNet {
         self.shakes.get(&node).copied().unwrap_or(0)
     }
 
-    /// What one of the two sends the other does not arrive now.
+    /// Whether the link is cut or stalled in either direction.
     pub fn is_held(&self, a: NodeId, b: NodeId) -> bool {
         let held = |link: &Link| link.cut || link.clogged > self.now;
         [(a, b), (b, a)].iter().any(|way| self.links.get(way).is_some_and(held))
@@ -226,7 +225,7 @@ impl VirtualNet {
         port.life += 1;
     }
 
-    /// A process ends. With its machine (`power`), nobody is told: peers find out by sending, and in vain.
+    /// Closes the sockets of a dead process. After a power loss (`power`), peers notice only by timeout.
     pub fn stop(&mut self, node: NodeId, power: bool) {
         self.shake(node);
         let port = self.ports.entry(node).or_default();
@@ -237,13 +236,13 @@ impl VirtualNet {
         for (pair, side) in mine {
             self.release(pair, side);
             if !self.pairs.contains_key(&pair) {
-                continue; // The other end had gone before.
+                continue; // The other end was already closed.
             }
             if power {
                 let patience = self.patience(pair, 1 - side);
                 self.tell_over(pair, 1 - side, Ended::Broken, patience);
             } else {
-                // The kernel closes; bytes that it had taken may or may not still go out.
+                // The kernel closes the socket. Buffered bytes may or may not be delivered.
                 if self.rng.chance(0.5) {
                     self.end_mut(pair, 1 - side).inbound.clear();
                 }
@@ -289,7 +288,7 @@ impl VirtualNet {
         self.shake(to);
     }
 
-    /// All links are whole again, and the weather is fine.
+    /// Restores all links and turns off network faults.
     pub fn heal(&mut self) {
         let links: Vec<(NodeId, NodeId)> = self.links.keys().copied().collect();
         for (from, to) in links {
@@ -301,7 +300,7 @@ impl VirtualNet {
         self.weather.flip = 0.0;
     }
 
-    /// Breaks every connection between two nodes; what was in flight is lost. True if there was one.
+    /// Resets all connections between two nodes and drops the bytes in flight. Returns whether there were any connections.
     pub fn reset(&mut self, a: NodeId, b: NodeId) -> bool {
         let pairs: Vec<u64> = self.ends_over(a, b).into_iter().map(|(pair, _)| pair).collect();
         for &pair in &pairs {
@@ -342,8 +341,8 @@ impl VirtualNet {
         Nanos(us * 1000)
     }
 
-    /// How long this side hears nothing of the other before it gives the connection up. Nodes watch those between
-    /// them: whoever dialled mostly has something on the way, the other side only asks whether somebody is there.
+    /// How long this side waits on a silent connection before it times out. Between nodes, the side that dialled notices sooner
+    /// because it usually has data in flight. The other side relies on keepalives.
     fn patience(&mut self, pair: u64, side: usize) -> Nanos {
         let is_client = |end: &End| as_guest(end.node).or(as_caller(end.node)).is_some();
         let (least, most) = match side {
@@ -358,7 +357,7 @@ impl VirtualNet {
         self.outbox.push((self.now.plus(after), NetWork::Over { pair, side, why }));
     }
 
-    /// The owner of this end is done with it.
+    /// Frees this end of the connection.
     fn release(&mut self, pair: u64, side: usize) {
         let end = &mut self.pairs.get_mut(&pair).expect("released once")[side];
         if !end.open {
@@ -401,14 +400,14 @@ impl VirtualNet {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let end = &mut ends[side];
         if end.arriving || end.paused || !end.open || link.cut {
-            return; // Resuming or healing looks again.
+            return; // Resuming the connection or restoring the link calls this again.
         }
         let Some((due, _)) = end.inbound.front() else { return };
         end.arriving = true;
         self.outbox.push((now.max(*due).max(link.clogged), NetWork::Arrive { pair, side }));
     }
 
-    /// The heap brings something back. `Some`: a node is to be told.
+    /// Handles a scheduled event. Returns the event to deliver to a node, if any.
     pub fn fire(&mut self, work: NetWork) -> Option<(NodeId, NetNews)> {
         match work {
             NetWork::Arrive { pair, side } => self.arrive(pair, side),
@@ -463,7 +462,7 @@ impl VirtualNet {
         let ends = self.pairs.get_mut(&pair)?;
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
-        // A client's frames have no sum; of the ZooKeeper door's clients each send is one or more whole frames.
+        // Client frames have no checksum, so their bits are never flipped. The buffers of guests are never split either.
         let guests = as_guest(from).or(as_guest(to)).is_some();
         let plain = guests || as_caller(from).or(as_caller(to)).is_some();
         let end = &mut ends[side];
@@ -473,7 +472,7 @@ impl VirtualNet {
             return None;
         }
         let (due, mut bytes) = end.inbound.pop_front()?;
-        // A reader gets what has come so far, not what was sent in one piece.
+        // A read may return only part of a sent buffer.
         if bytes.len() > 1 && self.rng.chance(0.05) && !guests {
             let rest = bytes.split_off(self.rng.between(1, bytes.len() as u64 - 1) as usize);
             end.inbound.push_front((due, rest));
@@ -552,13 +551,13 @@ impl Net for NodeNet<'_> {
         mine.sending = Some(buffer);
         let other = &mut ends[1 - side];
         if !other.open || other.broken {
-            return; // The news of its end is on the way.
+            return; // The event that ends the connection is already scheduled.
         }
         let floor = other.inbound.back().map_or(now, |(due, _)| *due);
         let due = floor.max(now.plus(delay).plus(stall));
         let waiting: usize = other.inbound.iter().map(|(_, bytes)| bytes.len()).sum();
         other.inbound.push_back((due, bytes));
-        // A full pipe gives the buffer back only as it drains.
+        // If the window is full, the send completes only after delivery.
         let left = if waiting > WINDOW { due.plus(delay) } else { now.plus(Nanos(2_000)) };
         self.net.outbox.push((left, NetWork::Left { pair, side }));
         self.net.mishaps.stalls += u64::from(lost);

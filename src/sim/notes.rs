@@ -1,5 +1,5 @@
-//! What a disk has called durable, read off the bytes as they land: the oracles' own books, kept apart from what
-//! the node believes. A write that the disk reported and lost counts, since nobody could know better.
+//! Records which data a disk has reported as durable, by decoding its writes. The oracles use this record, which is independent
+//! of the node's own state. A lost write counts as durable if the disk reported success, because the node cannot detect the loss.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use quorate_journal::{BatchHead, Frame, Kind, Super};
 
 #[derive(Clone, Debug, Default)]
 pub struct Notes {
-    /// Which one the disk was formatted as.
+    /// The incarnation with which the disk was formatted.
     pub incarnation: Incarnation,
-    /// Up to here its newest superblock says that all was durable.
+    /// The newest superblock records the log as durable up to this index.
     pub sure: Index,
     generation: u64,
     bodies: BTreeMap<Index, Vec<Chain>>,
@@ -21,20 +21,20 @@ pub struct Notes {
     /// Votes in superblock copies; two in one epoch are a violation, kept for the oracle to find.
     pub votes: BTreeMap<Epoch, MemberId>,
     pub voted_twice: Option<(Epoch, MemberId, MemberId)>,
-    /// Uses of segment files beyond their first.
+    /// How often a segment file was reused.
     pub wraps: u64,
     uses: BTreeMap<u32, u64>,
-    /// Of the disk that was here before: it may have been counted, and be gone since.
+    /// The notes of the previous disk, which a leader may have counted before it was replaced.
     former: Option<Box<Notes>>,
 }
 
 impl Notes {
-    /// The disk was replaced.
+    /// Starts new notes for a replacement disk.
     pub fn begin_anew(&mut self) {
         self.former = Some(Box::new(std::mem::take(self)));
     }
 
-    /// Of this disk or one that was here before: the one that was formatted as this.
+    /// The notes of the current or earlier disk with this incarnation.
     pub fn of(&self, incarnation: Incarnation) -> Option<&Notes> {
         match self.incarnation == incarnation {
             true => Some(self),
@@ -42,23 +42,23 @@ impl Notes {
         }
     }
 
-    /// That disk, at this time or before it was put back to what it was.
+    /// Whether `test` holds for the disk with this incarnation, now or before it was restored from a copy.
     pub fn any_of(&self, incarnation: Incarnation, test: &impl Fn(&Notes) -> bool) -> bool {
         self.incarnation == incarnation && test(self)
             || self.former.as_ref().is_some_and(|former| former.any_of(incarnation, test))
     }
 
-    /// The disk was put back to when it held this.
+    /// Switches to the notes of a restored copy.
     pub fn put_back(&mut self, old: Notes) {
         self.former = Some(Box::new(std::mem::replace(self, old)));
     }
 
-    /// Of the disk that a configuration means: while it names none, any that stands here.
+    /// The notes of this member's disk, or of the current disk if the configuration names no incarnation.
     pub fn of_member(&self, member: &Member) -> Option<&Notes> {
         if member.incarnation == Incarnation::OPEN { Some(self) } else { self.of(member.incarnation) }
     }
 
-    /// All sectors of a write have landed, or were said to have.
+    /// Records a write that landed completely or was reported as complete.
     pub fn take(&mut self, file: File, offset: u64, bytes: &[u8]) {
         match file {
             File::Segment(nth) => self.take_segment(nth, bytes),
@@ -111,12 +111,12 @@ impl Notes {
         }
     }
 
-    /// Body and frame of this batch have been durable here at some time.
+    /// Whether both body and frame of this batch have been durable on this disk.
     pub fn holds(&self, index: Index, chain: Chain) -> bool {
         self.lacks(index, chain).is_none()
     }
 
-    /// What of this batch has never been durable here.
+    /// Names a part of this batch that has never been durable on this disk.
     pub fn lacks(&self, index: Index, chain: Chain) -> Option<&'static str> {
         let has = |map: &BTreeMap<Index, Vec<Chain>>| map.get(&index).is_some_and(|all| all.contains(&chain));
         let body = (!has(&self.bodies)).then_some("body");

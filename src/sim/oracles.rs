@@ -1,5 +1,5 @@
-//! What must be true at every moment, read off the nodes from outside. Each check names the invariant that it
-//! stands for; the table in `README.md` names the planted bug that turns it red.
+//! Invariants that are checked after every turn by inspecting the nodes and their disks. `README.md` lists the invariants by
+//! number, and the planted bug that each check detects.
 
 mod ballots;
 
@@ -14,50 +14,50 @@ use quorate_replica::{LastEntry, Replica};
 
 use crate::disk::VirtualDisk;
 
-/// What is remembered of one node, over all its lives.
+/// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
 struct View {
-    /// As of the last look in this life.
+    /// The log positions at the last check of the current process.
     commit: Index,
     durable: Index,
     last: Index,
     base: Index,
-    /// All decided batches up to here were durable on this node at some time: it never loses them again.
+    /// The node has durably held all committed batches up to this index, and must never lose them.
     kept: Index,
     /// Highest promise this node was seen to hold.
     promised: Epoch,
     life: u64,
     fresh: bool,
-    /// Newest snapshot that it calls verified, and that it has told others of.
+    /// The newest snapshot that the node has verified. `saved` is the newest that it has announced to others.
     snapshot: Index,
     saved: Index,
-    /// Without a state: the snapshot files that it had when that began.
+    /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
     hoped_for: Option<Vec<File>>,
-    /// The furthest that its log was durable since a leader last had it cut: cuts and installs up to then.
+    /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.
     head: LastEntry,
     moved: u64,
     vote: Option<(Epoch, MemberId)>,
-    /// Leader: how far each other voice was counted, in which epoch.
+    /// For a leader: the epoch and index up to which it has counted each other member's log.
     counted: BTreeMap<MemberId, (Epoch, Index)>,
-    /// Damaged slots, and how often the disk had lied when they were seen to be.
+    /// Damaged slots, each with the disk's fault count when the damage was first seen.
     damaged: BTreeMap<Index, u64>,
-    /// The configurations last looked at: the newest, and how many.
+    /// The index of the newest configuration and the number of configurations at the last check.
     configs: Option<(Index, usize)>,
 }
 
 #[derive(Default)]
 pub struct Oracles {
-    /// What was decided at 1, 2, ...: its chain and epoch.
+    /// The chain and epoch of each committed batch, from index 1 on.
     decided: Vec<(Chain, Epoch)>,
     ballots: Ballots,
     /// Batches that the leader of their own epoch has appended.
     proposed: BTreeMap<Index, Vec<Chain>>,
     views: BTreeMap<NodeId, View>,
-    /// The last base of a disk that was replaced: late words of it may still speak of it.
+    /// The last base of each replaced disk. Delayed messages may still refer to it.
     bases: BTreeMap<NodeId, Index>,
-    /// Newest snapshot that a disk of each node has had; a disk replaced since does not undo what was counted.
+    /// The newest snapshot that each node has had. It still counts after the disk is replaced.
     snapshots: BTreeMap<NodeId, Index>,
-    /// Configurations that some leader has counted by, by where they came in.
+    /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
     /// State digests by index.
     digests: BTreeMap<Index, (NodeId, u128)>,
@@ -80,14 +80,14 @@ impl Oracles {
         self.decided.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
     }
 
-    /// This node's disk is to be a new one: what it held goes by the world's doing, and what it acknowledged was true.
+    /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's fault.
     pub fn forget(&mut self, node: NodeId) {
         if let Some(view) = self.views.remove(&node) {
             self.bases.insert(node, view.base);
         }
     }
 
-    /// A process has started: its memory is what recovery found.
+    /// Resets the record of a node's volatile state when its process starts.
     pub fn restarted(&mut self, node: NodeId) {
         let view = self.views.entry(node).or_default();
         *view = View {
@@ -102,7 +102,7 @@ impl Oracles {
         };
     }
 
-    /// Looks at a node after it has done something.
+    /// Checks a node after its turn.
     pub fn look<'a>(
         &mut self,
         replica: &Replica,
@@ -125,8 +125,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// 7, 16: what a node calls durable its disk has called durable, body and frame, without a gap.
-    /// 3: every batch was proposed by the leader of its epoch.
+    /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable. Also
+    /// records the leaders' proposals for invariant 3.
     fn look_at_durable(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
         let me = replica.me();
         let log = replica.log();
@@ -143,7 +143,7 @@ impl Oracles {
             }
         }
         view.durable = replica.durable();
-        // Also what it appended in the very turn in which it stepped down.
+        // Include batches that a leader appended in the turn in which it stepped down.
         let from = view.last.min(log.last()).max(log.base().index);
         for index in (from.0 + 1..=log.last().0).map(Index) {
             if let (Some(head), Some(before)) = (log.head(index), log.chain(index.prev()))
@@ -164,8 +164,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// 2: committed prefixes are the same everywhere. 4, 8, 16: what a leader commits is durable on a majority of
-    /// the configuration in force there.
+    /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a majority of the
+    /// configuration in force at its index.
     fn look_at_commit<'a>(
         &mut self,
         replica: &Replica,
@@ -211,7 +211,7 @@ impl Oracles {
                     || self.views.get(&m.id).is_some_and(|view| view.base >= index)
             };
             let count = config.voters().filter(holds).count();
-            // A later configuration in the log may be what decided it.
+            // A majority of a later configuration may have committed the batch.
             let later = log.configs().iter().filter(|(at, _)| *at > index && *at <= replica.commit());
             let by_later = later
                 .map(|(_, config)| config)
@@ -236,11 +236,11 @@ impl Oracles {
         Ok(())
     }
 
-    /// 8: a configuration goes with the batch that brought it in, and a leader has one change under way at most.
+    /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership change.
     fn look_at_config(&mut self, replica: &Replica) -> Result<(), String> {
         let (me, log) = (replica.me(), replica.log());
         let (at, last) = (log.config_at(), log.last().max(log.base().index));
-        // One that came with a snapshot or a superblock may be ahead of the log: it is decided.
+        // A committed configuration from a snapshot or superblock may be ahead of the log.
         if at > last && at > self.decided() {
             return Err(format!("8: node {me} obeys a configuration of {at}, its log ends at {last}"));
         }
@@ -254,7 +254,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// 5, 17, 19: what was decided and durable here is here for good, or known to be damaged.
+    /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is damaged.
     fn look_at_kept(&mut self, replica: &Replica) -> Result<(), String> {
         let me = replica.me();
         let log = replica.log();
@@ -273,7 +273,7 @@ impl Oracles {
         {
             return Err(format!("5: node {me} replaced the decided batch {}", view.kept));
         }
-        // A base stands for what the disk lacks once the superblock names it (worlds with native clients, seed 333).
+        // A base replaces the batches below it only after the superblock names it (`--realms`, seed 333).
         view.kept = view.kept.max(replica.marked_base().min(Index(self.decided.len() as u64)));
         while let Some(&(chain, _)) = self.decided.get(view.kept.0 as usize)
             && view.kept < replica.durable()
@@ -284,7 +284,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// 20: the log is let go only below a snapshot that lies on a majority of disks.
+    /// Invariant 20: the log is discarded only below a snapshot that a majority of the disks have.
     fn look_at_base<'a>(
         &mut self,
         replica: &Replica,
@@ -313,7 +313,7 @@ impl Oracles {
                 ));
             }
         }
-        // Whoever counted it may have let the log go below it.
+        // A leader that counted the announced snapshot may have discarded the log below it.
         let last = replica.log().last().max(replica.log().base().index);
         if view.fresh && last < view.saved {
             return Err(format!(
@@ -325,7 +325,7 @@ impl Oracles {
             view.saved = view.saved.max(replica.saved());
         }
         let waits = (replica.is_starting() || replica.is_stateless()) && !replica.is_starting_over();
-        // What a fetch has left half written is nobody's hope.
+        // Partly fetched snapshots may be deleted.
         let snapshots = own.iter().rev().take_while(|(file, _)| file.snapshot().is_some());
         let files = || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).collect();
         view.hoped_for = waits.then(|| view.hoped_for.take().unwrap_or_else(files));
@@ -345,14 +345,14 @@ impl Oracles {
             return Err(format!("20: node {me} stands on a snapshot at {base}, which is not decided"));
         }
         let has = |m: &&Member| self.snapshots.get(&m.id).is_some_and(|newest| *newest >= base);
-        // The leader counted by the configuration that was in force there; this node may not have come so far.
+        // The leader may have used a configuration that this node has not received yet.
         let own = replica.log().configs().iter().map(|(_, config)| config);
         let since = replica.log().config_of(base).0;
         let mut configs = own.chain(self.configs.range(since..).map(|(_, config)| config));
         let enough = |config: &Membership| config.voters().filter(has).count() >= config.majority();
-        // A log with a lost batch under this disk's own snapshot helps nobody, and keeps this node from leading.
+        // A node may discard a damaged log that its own snapshot covers. That log is useless and prevents it from leading.
         let was_broken = view.damaged.range(..=base).next().is_some();
-        // A learner or a newcomer may not know of the others yet; the leader that sent it here does.
+        // A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.voice()) && !was_broken && !configs.any(enough) {
             return Err(format!(
                 "20: node {me} lets go of the log up to {base}, and few have a snapshot: {:?}",
@@ -362,8 +362,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// 19: what a node that has just opened its directory calls present is there, and is what stood there. Below the
-    /// watermark it goes by the frames, and finds out when it reads.
+    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to the watermark are exempt: the
+    /// node trusts their frames and detects damage when it reads them.
     pub fn opened(
         &self,
         node: NodeId,
@@ -386,7 +386,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// 18: what a node takes for repaired is whole on its disk, unless that disk has lied since.
+    /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault since.
     pub fn healed(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<(), String> {
         let me = replica.me();
         let lies = disk.misdeeds.total();
@@ -411,7 +411,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// 10: equal state at equal index.
+    /// Invariant 10: all nodes have the same state at the same index.
     pub fn digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<(), String> {
         match self.digests.get(&index) {
             Some(&(other, known)) if known != digest => {
@@ -430,12 +430,12 @@ fn trailer_of(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>> {
     image.len().checked_sub(PAGE).map(|at| Trailer::decode(&image[at..]))
 }
 
-/// Whether a snapshot file was written to its end, whatever has become of it; by another build, perhaps.
+/// Whether a snapshot file was completely written. It may be damaged since, or come from another build.
 fn is_sealed(image: &[u8]) -> bool {
     !matches!(trailer_of(image), None | Some(Ok(None)))
 }
 
-/// Whether a snapshot file holds, byte for byte, what its trailer vouches for.
+/// Whether a snapshot file's contents match the hash in its trailer.
 fn is_whole(image: &[u8]) -> bool {
     let Some(Ok(Some(trailer))) = trailer_of(image) else { return false };
     image.get(..trailer.length as usize).is_some_and(|data| sum::hash128(data) == trailer.data)

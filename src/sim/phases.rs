@@ -4,15 +4,15 @@ use quorate_base::Nanos;
 
 use crate::world::World;
 
-/// Answered operations that a run must come to.
+/// The minimum number of answered operations in a run.
 pub const GOAL: u64 = 500;
-/// Of them, after the faults have ended.
+/// How many of those operations must be answered after the faults end.
 const AFTER_HEALING: u64 = 100;
-/// The storm ends here at the latest.
+/// The longest duration of the storm.
 const STORM_MAX: Nanos = Nanos(10_000_000_000);
 /// Healing and coming to rest may each take this long, in virtual time.
 const PEACE_MAX: Nanos = Nanos(20_000_000_000);
-/// So long the last sessions of Consul's clients live on.
+/// Extra time for the last Consul sessions to expire.
 const LIVES_ON: Nanos = Nanos(22_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ pub enum Phase {
     Storm,
     Healing,
     Rest,
-    /// Every copy of one batch is damaged: somebody must say so, and nobody may lead.
+    /// Every copy of one batch is damaged. A node must report it, and no node may lead.
     Doomed,
     Over,
 }

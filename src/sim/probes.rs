@@ -1,5 +1,5 @@
-//! What servers ask of other hosts for the checks that are theirs: here the simulator plays the part of `drive/probes.rs`.
-//! Hosts answer as long as no link is cut; a port of theirs answers unless its owner has shut it.
+//! Simulates the network probes of Consul health checks, in place of `drive/probes.rs`. A host responds unless its link is cut. A
+//! service's port accepts connections unless the simulated host has closed it.
 
 use std::cell::RefCell;
 
@@ -12,16 +12,16 @@ use crate::phases::Phase;
 use crate::world::{Event, World};
 
 thread_local! {
-    /// Begun by the node whose turn it is.
+    /// The probes that the current node has started in this turn.
     static BEGUN: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The door has this function, and nothing of the world.
+/// Queues a probe. The door calls this through a function pointer and has no access to the world.
 pub fn begin(probe: Probe) {
     BEGUN.with_borrow_mut(|all| all.push(probe));
 }
 
-/// A conversation that has got to where it connects.
+/// A probe that is waiting to connect.
 #[derive(Debug)]
 pub struct Knock {
     probe: Probe,
@@ -29,7 +29,7 @@ pub struct Knock {
 }
 
 impl World {
-    /// After each turn of a node.
+    /// Schedules the probes that a node has started in its turn.
     pub(super) fn begin_probes(&mut self, node: NodeId) {
         for mut probe in BEGUN.take() {
             let Step::Connect(place) = probe.talk.go_on(Word::Begins) else {
@@ -40,7 +40,7 @@ impl World {
             if let Some(Err(why)) = self.roll().map(|roll| roll.probe(node, &place, now)) {
                 self.fail(why);
             }
-            // Some take so long that their check has another owner when they are done.
+            // Some probes take so long that another server owns the check when they finish.
             let is_slow = self.phase == Phase::Storm && self.rng.chance(0.1);
             let most = if is_slow { PATIENCE.0 * 2 } else { 20_000_000 };
             let (life, after) = (self.machine(node).life, Nanos(self.rng.between(100_000, most)));
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    /// Whoever is there answers, or nobody.
+    /// Completes a probe's connection attempt and reports the result.
     pub(super) fn knock(&mut self, node: NodeId, Knock { mut probe, place }: Knock) {
         let mut step = match self.refusal(node, &place, &probe.reach) {
             None => probe.talk.go_on(Word::Connected),
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Why nobody lets it in, and whether somebody says so.
+    /// If the connection fails, returns the error and whether the host responded.
     fn refusal(&mut self, by: NodeId, place: &Place, reach: &Reach) -> Option<(&'static str, bool)> {
         let to = place.host.parse().ok().filter(|to| reach.allows(*to));
         let Some(std::net::IpAddr::V4(to)) = to else { return Some(("no way there", false)) };

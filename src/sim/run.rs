@@ -1,32 +1,32 @@
-//! One seed from start to end, and what it came to.
+//! Runs one seed and collects its result.
 
 use quorate_base::planted::Bug;
 
 use crate::tally::Tally;
 use crate::world::World;
 
-/// Which worlds the seeds are of.
+/// The kind of world that a seed generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
     /// Nodes and clients of the register realm.
     #[default]
     Plain,
-    /// ZooKeeper sessions besides.
+    /// Adds ZooKeeper sessions.
     Sessions,
-    /// Clients of the native door besides.
+    /// Adds clients of the native door, and ZooKeeper clients in a third of the worlds.
     Realms,
-    /// Clients of the etcd door beside those.
+    /// Adds etcd clients and two native clients.
     Etcd,
-    /// Clients of the Consul door beside two of the native one.
+    /// Adds Consul clients and two native clients.
     Consul,
-    /// Clients of the native door, and machines with several cores.
+    /// Like `Realms`, on machines with several cores.
     Cores,
-    /// Strangers on the nodes' network.
+    /// Adds non-members that connect to the peer ports.
     Strangers,
 }
 
 impl Scheme {
-    /// Worlds in which this bug can show.
+    /// The kind of world that can expose this bug.
     pub fn of(bug: Bug) -> Scheme {
         match bug {
             _ if bug.is_of_sessions() => Scheme::Sessions,
@@ -42,15 +42,15 @@ impl Scheme {
 #[derive(Clone, Debug)]
 pub struct Run {
     pub seed: u64,
-    /// Names the whole course of events: equal for equal seeds.
+    /// A hash of the sequence of events. The same seed always gives the same hash.
     pub hash: u64,
     pub failure: Option<String>,
     pub tally: Tally,
-    /// What the world looked like, in a line.
+    /// A one-line summary of the run.
     pub shape: String,
 }
 
-/// Runs the world of this seed. With `print`, line by line.
+/// Runs the world of this seed. With `print`, prints a trace.
 pub fn run(scheme: Scheme, seed: u64, print: bool) -> Run {
     let mut world = match scheme {
         Scheme::Plain => World::new(seed),
@@ -79,7 +79,7 @@ pub fn run(scheme: Scheme, seed: u64, print: bool) -> Run {
 mod tests {
     use super::*;
 
-    /// Whatever is random comes from the seed: a failure can be replayed.
+    /// All randomness comes from the seed, so a failure can be replayed.
     #[test]
     fn a_seed_run_twice_is_the_same_run() {
         use Scheme::*;

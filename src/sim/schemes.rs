@@ -1,4 +1,4 @@
-//! Faults aimed at a moment: they do harm only there, and chance alone would hardly ever bring them there.
+//! Faults that are timed to hit a node at a critical moment, which random timing would rarely do.
 
 use quorate_base::ports::File;
 use quorate_base::{Epoch, Index, Nanos, NodeId, PAGE};
@@ -10,28 +10,28 @@ use crate::faults::Swarm;
 use crate::inject::Undo;
 use crate::world::{Event, World};
 
-/// Something that a node has just done.
+/// A step that a node has just taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// It was made to give up the end of its log.
+    /// The node has truncated its log.
     Cut,
-    /// The first batch behind such a cut is durable.
+    /// The first batch after a truncation is durable.
     Regrown,
-    /// A peer's snapshot has taken the place of its log.
+    /// A peer's snapshot has replaced the node's log.
     Installed,
-    /// It has promised a higher epoch; its disk need not know yet.
+    /// The node has promised a higher epoch, perhaps not yet durably.
     Promised,
-    /// It asks for votes.
+    /// The node is requesting votes.
     Stands,
-    /// It has been elected.
+    /// The node has won an election.
     Reigns,
-    /// It has committed in its epoch.
+    /// The leader has committed a batch in its own epoch.
     Opened,
-    /// It leads, and has proposed a change of members.
+    /// The leader has proposed a membership change.
     Changed,
-    /// It has verified a snapshot.
+    /// The node has verified a snapshot.
     Saved,
-    /// It has told another to lead in its stead.
+    /// The leader has sent `TakeOver` to its successor.
     Told,
 }
 
@@ -46,35 +46,35 @@ const MOMENTS: [Moment; 8] = [
     Moment::Saved,
 ];
 
-/// What befalls a node then.
+/// The fault to inject at a `Moment`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blow {
     Power,
     Crash,
     CutOff,
-    /// Not it, but whoever led until now and has not heard yet.
+    /// Partitions every other node that still considers itself the leader.
     CutOffFormer,
-    /// Not it, but that one stands still for a while.
+    /// Pauses the given node for a while.
     Hold(NodeId),
 }
 
-/// A moment that is waited for, at any node.
+/// Injects a fault when any node reaches a moment.
 #[derive(Clone, Debug)]
 pub struct Trap {
     moment: Moment,
     blow: Blow,
-    /// So many times.
+    /// How many more times the trap fires.
     left: u32,
-    /// After this long at most.
+    /// The longest delay between the moment and the fault.
     slack_us: u64,
 }
 
-/// What a node was at when it was last looked at.
+/// A replica's state at the last check. Comparing two of these reveals moments.
 #[derive(Clone, Debug, Default)]
 pub struct Sight {
     life: u64,
     cuts: u64,
-    /// A cut has freed this place; the batch that comes there is waited for.
+    /// The first index after a truncation. `Moment::Regrown` occurs when it is durable again.
     regrows: Option<Index>,
     installs: u64,
     promised: Epoch,
@@ -105,7 +105,7 @@ impl Sight {
         }
     }
 
-    /// What has come about since.
+    /// Stores the new state and returns the moments since the last check.
     fn passes(&mut self, now: Sight, replica: &Replica) -> Vec<Moment> {
         let mut regrows = self.regrows.filter(|at| *at <= replica.last().next());
         let regrown = regrows.is_some_and(|at| replica.durable() >= at);
@@ -138,7 +138,7 @@ impl World {
         self.traps.push(Trap { moment, blow, left, slack_us });
     }
 
-    /// A node has done something: is it what somebody waits for?
+    /// Fires the traps for the moments that this node has just reached.
     pub(super) fn spring(&mut self, node: NodeId) {
         let machine = &mut self.machines[usize::from(node.0) - 1];
         let Some(process) = &machine.process else { return };
@@ -155,7 +155,7 @@ impl World {
             self.say(|| format!("node {node} has come to {moment:?}: {blow:?}"));
             let after = Nanos(1_000 * self.dice.below(slack_us));
             if matches!(blow, Blow::CutOffFormer | Blow::Hold(_)) {
-                self.strike(node, life, blow); // A moment later it would have heard.
+                self.strike(node, life, blow); // Strike before the node's message can arrive.
             } else {
                 self.schedule(after, Event::Strike { node, life, blow });
             }
@@ -206,7 +206,7 @@ impl World {
         self.set_trap(moment, blow, left);
     }
 
-    /// A change of members that its leader may not live to see decided.
+    /// Sets a trap that may stop a leader before it commits a membership change.
     pub(super) fn on_change(&mut self) {
         let blow = *self.dice.pick(&[Blow::CutOff, Blow::CutOff, Blow::Power]);
         self.set_trap(Moment::Changed, blow, 1);
@@ -222,7 +222,7 @@ impl World {
             self.short_reigns();
         }
         if self.dice.chance(0.5) {
-            // Those who have elected another meanwhile lose it just when the old one is back.
+            // Kill the new leader just when the old one returns.
             self.schedule(long, Event::StrikeLeader(Blow::Power));
         }
     }
@@ -260,7 +260,7 @@ impl World {
         let heirs = (1..=self.swarm.voters).map(NodeId).filter(|&id| id != leader);
         let heirs: Vec<NodeId> = heirs.collect();
         let heir = self.dice.pick(&heirs);
-        // Half of the heirs take their time when they have been told.
+        // In half of the cases, pause the successor before it can take over.
         let heir = Some(*heir).filter(|_| self.dice.chance(0.5));
         if let Some(heir) = heir {
             self.set_trap(Moment::Told, Blow::Hold(heir), 1);
@@ -268,7 +268,7 @@ impl World {
         self.ask(leader, Ask::Transfer(heir));
     }
 
-    /// What `node` has said is under way while the others go through two elections that it does not hear of.
+    /// Delays `node`'s messages to the leader while the others hold two elections without it.
     pub(super) fn late_words(&mut self, node: NodeId, leader: NodeId) {
         if node == leader {
             return;
@@ -284,7 +284,7 @@ impl World {
         self.schedule(Nanos(long.0 / 2), Event::Undo(Undo::HandBack(leader)));
     }
 
-    /// All fall silent, so that all logs become the same.
+    /// Step 1 of `Fault::Forgetful`: pauses the clients, so that all logs become equal.
     pub(super) fn forgetful(&mut self, leader: NodeId) {
         let runs = |id: &NodeId| *id != leader && self.machines[usize::from(id.0) - 1].process.is_some();
         let others: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(runs).collect();
@@ -296,14 +296,14 @@ impl World {
         self.schedule(Nanos::from_millis(50), Event::Undo(Undo::Deafen(leader, other)));
     }
 
-    /// One of them does not hear the leader any more: soon it would lead itself, and the others refuse.
+    /// Step 2: cuts one follower off from the leader. It will campaign, and the others will refuse it.
     pub(super) fn deafen(&mut self, leader: NodeId, other: NodeId) {
         let patience = self.swarm.patience_ms;
         self.cut(vec![(leader, other), (other, leader)], Nanos::from_millis(4 * patience));
         self.schedule(Nanos::from_millis(5 * patience / 2), Event::Undo(Undo::Forget(leader, other)));
     }
 
-    /// They start anew.
+    /// Step 3: restarts the other followers and partitions the leader.
     pub(super) fn forget(&mut self, leader: NodeId, other: NodeId) {
         if self.leader() != Some(leader) {
             return;
@@ -328,7 +328,7 @@ impl World {
     // Disks.
 
     pub(super) fn rot_tail(&mut self, node: NodeId) {
-        // Of what is not decided this may be the only copy, and then nobody could tell what became of it.
+        // Damage only a committed batch. An uncommitted one may have no other copy, so its outcome could never be determined.
         let decided = self.oracles.decided();
         let index = self.replica_of(node).map(|replica| replica.durable().min(decided));
         if index.is_some_and(|index| self.rot(node, index, false)) {
@@ -352,7 +352,8 @@ impl World {
         }
     }
 
-    /// The one that a log stands on, of a node that may lose it, while all others have lost nothing. False: there is none.
+    /// Corrupts a node's base snapshot, if the atlas permits it and all other nodes are intact. Returns false if no node
+    /// qualifies.
     pub(super) fn rot_snapshot(&mut self) -> bool {
         let base = |node: NodeId| Some(self.replica_of(node)?.log().base().index).filter(|index| index.0 > 0);
         let fits = |&(node, index): &(NodeId, Index)| {
@@ -377,7 +378,7 @@ impl World {
         Some(self.machines[usize::from(node.0) - 1].process.as_ref()?.core.order.replica())
     }
 
-    /// One bit of a batch's body, and of its frame, where the atlas permits it.
+    /// Flips a bit in a batch's body, and optionally in its frame, if the atlas permits it.
     fn rot(&mut self, node: NodeId, index: Index, frame_too: bool) -> bool {
         let machine = &mut self.machines[usize::from(node.0) - 1];
         let place = machine.process.as_ref().and_then(|process| process.core.store.log().place(index));

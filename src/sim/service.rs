@@ -1,4 +1,4 @@
-//! What clients ask of nodes, and what nodes answer them.
+//! Passes the register clients' requests to the nodes, and the responses back.
 
 use quorate_base::{Nanos, NodeId};
 use quorate_pipeline::parcel::EdgeOut;
@@ -9,7 +9,7 @@ use crate::phases::{GOAL, Phase};
 use crate::world::{Event, World};
 
 impl World {
-    /// What the node tells its edges.
+    /// Handles the parcels that a node has sent to its virtual edges.
     pub(super) fn hear(&mut self, node: NodeId) {
         let now = self.now;
         let machine = &mut self.machines[usize::from(node.0) - 1];
@@ -60,7 +60,7 @@ impl World {
         }
         for (at, outcome) in done {
             if outcome == Some(Reply::Stale) && !self.clients.waits_for(at) {
-                continue; // A request that was given up came behind the client's next.
+                continue; // An abandoned request was applied after the client's next one.
             }
             if outcome == Some(Reply::Full) {
                 if self.clients.on_full(at) {
@@ -100,7 +100,7 @@ impl World {
             _ => self.is_served(),
         };
         if enough && !self.clients.waits(client) && self.rng.chance(0.9) {
-            // All that the run wants of clients is done; the rest of the world goes on.
+            // Clients slow down once the run has enough responses.
             return self.schedule(Nanos::from_millis(100), Event::Client(client));
         }
         let doors = self.doors();

@@ -1,15 +1,14 @@
-//! ZooKeeper's clients in virtual time: real bytes to real sessions, over real edges and state machines.
+//! Simulates ZooKeeper clients against real edges and state machines, over an ideal log.
 //!
-//! Agreement has worlds of its own, and `guests` brings such clients into them. Here the log is one list, which every
-//! node applies at its own pace, and what is left to the seed is what clients can notice: who lags, who is cut off, who
-//! leads, whose state jumps, which connection breaks and where its client goes next. The oracles are the promises about
-//! sessions and watches:
+//! There is no consensus here: the log is one list, which each node applies at its own pace. The seed decides which node lags, is
+//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module `guests` runs
+//! the same clients against a full cluster. These invariants are checked:
 //!
-//! - an ephemeral's owner has a session, and none that is alive is told that it is not (22, 23);
-//! - nobody expires before its timeout has passed since any server heard it, nor much later (24);
-//! - a node that is cut off answers nothing (25);
-//! - an event comes before any reply that shows the change, once, and none is lost, over reconnects too (26);
-//! - what a client sees never goes back, wherever it goes (13).
+//! - Every ephemeral znode has a live session, and a live session is never reported as expired (22, 23).
+//! - A session expires no earlier than one timeout after a server last received from it, and not much later (24).
+//! - A partitioned node sends no responses (25).
+//! - Each watch event arrives once, before any response that shows the change, even across reconnects (26).
+//! - A client never sees an older state than before, on any server (13).
 
 mod client;
 pub(super) mod guests;
@@ -31,32 +30,32 @@ const NODES: usize = 3;
 const CLIENTS: usize = 8;
 const TIMEOUT_MS: i32 = 1_000;
 const STEP: Nanos = Nanos(1_000_000);
-/// Steps with faults, and as many again at most to come to rest.
+/// The number of steps with faults. The same number of steps without faults follows.
 const STORM: u64 = 12_000;
-/// How late an expiry may be: proposing, a turn, the log.
+/// The tolerated delay of an expiry, which covers proposing and committing it.
 const LATE: Nanos = Nanos(100_000_000);
 
-/// What is broken on purpose, so that an oracle must find it.
+/// A deliberate bug that an oracle must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
     None,
     /// Outcomes reach the edge before the changes that they caused.
     RepliesFirst,
-    /// Now and then a change is not told.
+    /// Some changes never reach the edge.
     ChangeLost,
-    /// A write is applied in front of reads that were asked before it.
+    /// A write is applied before reads that were sent earlier.
     ReadsLate,
-    /// An edge does not hear that the state was replaced.
+    /// The edge is not notified when a snapshot replaces the state.
     JumpUntold,
     /// A node that is cut off does not know it.
     DeafToCuts,
     /// The leader's clock for sessions runs ahead.
     EarlyExpiry,
-    /// Signs of life of other nodes' clients do not reach the leader.
+    /// Session heartbeats from followers do not reach the leader.
     TouchesLost,
 }
 
-/// Commands of one origin, decided together.
+/// Commands of one origin that are committed together.
 pub struct Entry {
     stamp: Stamp,
     commands: Vec<u8>,
@@ -64,7 +63,7 @@ pub struct Entry {
     origin: Origin,
 }
 
-/// Signs of life on their way to the leader: when they arrive, from whom, whose.
+/// Session heartbeats in flight to the leader: the arrival time, the sending node, and the sessions.
 type Touch = (Nanos, usize, Vec<(u8, u64)>);
 
 pub struct World {
@@ -78,13 +77,13 @@ pub struct World {
     judge: Machine,
     leader: usize,
     led_since: Nanos,
-    /// When any serving node last took bytes of this session.
+    /// When a serving node last received bytes from each session.
     heard: BTreeMap<u64, Nanos>,
     touches: Vec<Touch>,
     pub tally: Tally,
 }
 
-/// What a run came to: a world in which nothing happens proves nothing.
+/// Counts events, so that tests can check that a run has covered them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     pub replies: u64,
@@ -99,7 +98,7 @@ pub struct Tally {
 
 pub type Verdict = Result<(), String>;
 
-/// One run. `Err` says which promise was broken, and when.
+/// Runs one seed. An error names the violated invariant and the time.
 pub fn run(seed: u64, flaw: Flaw) -> Result<Tally, String> {
     let mut world = World::new(seed, flaw);
     let told = |world: &World, why: String| format!("seed {seed} at {} ms: {why}", world.now.as_millis());
@@ -179,7 +178,7 @@ impl World {
         }
     }
 
-    /// Faults end. Clients that left for good stay away.
+    /// Ends all faults. From now on, clients only keep their sessions alive.
     fn heal(&mut self) {
         for at in 0..NODES {
             self.nodes[at].asleep_until = Nanos(0);
@@ -224,7 +223,7 @@ impl World {
         let reaches = !node.cut;
         if reaches {
             for intake in std::mem::take(&mut node.unconfirmed) {
-                // A change of leaders may put it there twice: the state machines drop the second.
+                // A leader change can append commands twice. The state machines drop the duplicates.
                 let twice = self.rng.chance(0.02);
                 for _ in 0..=usize::from(twice) {
                     self.decide(intake.origin, intake.first, intake.commands.clone());
@@ -252,7 +251,7 @@ impl World {
         Ok(())
     }
 
-    /// Into the log, and into the state at its end.
+    /// Appends commands to the log and applies them to the reference state.
     fn decide(&mut self, origin: Origin, first: u64, commands: Vec<u8>) {
         let stamp = Stamp {
             index: quorate_base::Index(self.log.len() as u64 + 1),
@@ -267,7 +266,7 @@ impl World {
                 done = self.judge.apply(&stamp, &command, true, &mut effects);
             }
             assert!(matches!(done, Ok(Applied::Done | Applied::Dropped(_))), "{done:?}");
-            // A handshake in the log is a sign of life.
+            // A handshake in the log counts as a heartbeat.
             let id = match command.envelope.kind {
                 kind::OPEN_SESSION => effects.reply.get(12..20),
                 kind::ATTACH_SESSION => command.payload.get(..8),
@@ -290,7 +289,7 @@ impl World {
             if ids.is_empty() || self.nodes[from].cut {
                 continue;
             }
-            // What a leader that lags does not know yet, it looks at again.
+            // A lagging leader may not know these sessions yet, so it retries later.
             match self.nodes[leader].applied == self.log.len() {
                 true => self.nodes[from].gone(ids),
                 false => self.touches.push((now, from, ids)),
@@ -298,7 +297,7 @@ impl World {
         }
     }
 
-    /// The leader's timers, held against what the servers have really heard.
+    /// Runs the leader's session timers and checks each expiry against the session's last contact with a server.
     fn expire(&mut self) -> Verdict {
         let leader = &mut self.nodes[self.leader];
         if leader.asleep_until > self.now || leader.applied < self.log.len() {
@@ -321,7 +320,7 @@ impl World {
                 return Err(format!("session {id:x} expires {span} ms after a server heard it"));
             }
             let due = heard.max(self.led_since).plus(timeout);
-            // A leader that slept could not see it sooner.
+            // Allow for a leader that was paused.
             if self.now.since(due) > LATE.plus(Nanos::from_millis(320)) {
                 return Err(format!("session {id:x} expires {} ms late", self.now.since(due).as_millis()));
             }
@@ -331,7 +330,7 @@ impl World {
         self.judge.tree().audit()
     }
 
-    /// Everything is applied, everybody is served: what is still watched has not changed.
+    /// Checks at the end of the run that no znode has changed without firing its watches.
     fn check_rest(&self) -> Verdict {
         self.judge.tree().audit()?;
         for Visitor { client, .. } in &self.clients {

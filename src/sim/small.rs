@@ -1,13 +1,12 @@
-//! Small worlds, exhausted: every order of deliveries, flushes, time-outs and crashes within small bounds, over the
-//! replica that ships.
+//! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts and crashes
+//! within small bounds.
 //!
-//! An explorer of our own and not `stateright`: that crate wants a model's states to be hashed and compared as
-//! values, with its own actors or its own network; here the state is the replica itself, with clocks in it that
-//! must not tell states apart, and effects that have to go through a disk with flushes under way. What is needed
-//! of a checker (a stack, a set of fingerprints, a path to print) is shorter than the adapter would be.
+//! The `stateright` crate does not fit, because it hashes and compares states as values and brings its own actors and network.
+//! Here the state is the replica itself, whose timestamps must not distinguish states and whose effects pass through a disk with
+//! pending flushes. A stack, a set of fingerprints and a path take less code than an adapter would.
 //!
-//! Two states count as one if they differ in their clocks only as far as nobody can tell: a time is past, within
-//! patience, or ahead. So a violation found is real, and what is exhausted is exhausted up to that.
+//! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is real, but
+//! the search is exhaustive only up to this abstraction.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
@@ -17,33 +16,34 @@ use quorate_journal::parcel::{Marks, StoreIn};
 use quorate_journal::{Batch, Builder, SlotState, flag};
 use quorate_replica::{Effect, Found, Msg, Options, Replica, Timing};
 
-/// How often each thing may happen along one path.
+/// How often each action may occur along one path.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub nodes: u8,
-    /// Patience ends somewhere, with or without reason.
+    /// A node's election timeout fires, whether or not the leader has failed.
     pub timeouts: u8,
     /// A leader's heartbeat, which is also how followers learn of commits.
     pub beats: u8,
     pub proposals: u8,
     pub crashes: u8,
-    /// A link breaks and all on it is lost.
+    /// A link breaks and loses its messages.
     pub breaks: u8,
-    /// The last member's disk is replaced by an empty one. Where this may happen it does not stand by itself.
+    /// The last member's disk is replaced by an empty one. If this is allowed, that member's election timeout never fires.
     pub wipes: u8,
-    /// The leader proposes the next of these configurations.
+    /// The leader proposes a membership change.
     pub changes: u8,
-    /// States after which the search gives up, and says so.
+    /// The search stops after this many states and reports that it was not exhaustive.
     pub states: usize,
 }
 
-/// What the search came to.
+/// The result of a search.
 #[derive(Debug)]
 pub struct Outcome {
     pub states: usize,
-    /// All there is within the bounds was seen.
+    /// The search has visited every state within the bounds.
     pub exhausted: bool,
-    /// How many states had a leader that had committed in its epoch, and a decided change: both must occur.
+    /// The number of states in which a leader has committed in its epoch. `changed` counts those with a committed membership
+    /// change.
     pub led: usize,
     pub changed: usize,
 }
@@ -54,11 +54,11 @@ enum Action {
         from: usize,
         to: usize,
     },
-    /// The oldest append (or cut) of this disk is done.
+    /// The oldest pending append or truncation of this disk completes.
     Flush(usize),
     Mark(usize),
     Timeout(usize),
-    /// Time passes for this node alone: it trusts its leader no more.
+    /// This node's clock advances until it no longer considers its leader alive.
     Doubt(usize),
     Beat(usize),
     Propose(usize),
@@ -88,13 +88,13 @@ struct Member {
 #[derive(Clone)]
 struct Small {
     members: Vec<Member>,
-    /// By sender, then receiver.
+    /// Messages in flight, indexed by sender and then receiver.
     links: Vec<VecDeque<Msg>>,
     left: Bounds,
-    /// What somebody has called decided.
+    /// The batches that any node has reported as committed.
     decided: BTreeMap<Index, Chain>,
     leaders: BTreeMap<Epoch, NodeId>,
-    /// What disks that were replaced held: their acknowledgements were good when they were given.
+    /// The batches on replaced disks. Their acknowledgements were valid when they were sent.
     former: Vec<(NodeId, Chain)>,
     /// Whether a disk may be replaced in this world.
     wiping: bool,
@@ -268,7 +268,7 @@ impl Small {
                 let config = self.members[node].replica.config();
                 let other = config.member(other).expect("nobody is ever removed").clone();
                 let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
-                // Under the name that its disk has now.
+                // Use the incarnation of the member's current disk.
                 let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
                 let config = config.with(quorate_base::Member { role, incarnation, ..other });
                 let member = &mut self.members[node];
@@ -345,7 +345,7 @@ impl Small {
         Ok(())
     }
 
-    /// Does what a node wants of the world, and holds it against what must be true.
+    /// Carries out a node's effects and checks the invariants.
     fn carry_out(&mut self, node: usize) -> Result<(), String> {
         let count = self.members.len();
         let me = NodeId(node as u8 + 1);
@@ -393,7 +393,7 @@ impl Small {
         member.replica.invariants().map_err(|why| format!("{me}: {why}"))
     }
 
-    /// Agreement, and for a leader: a majority of the configuration in force at the index has it on disk.
+    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on disk.
     fn judge_commit(&mut self, node: usize, upto: Index) -> Result<(), String> {
         let replica = &self.members[node].replica;
         let first = self.decided.keys().next_back().map_or(Index(1), |last| last.next());
@@ -405,7 +405,7 @@ impl Small {
                     log.get(index.0 as usize - 1).is_some_and(|batch| batch.chain() == chain)
                         || self.former.contains(&(id, chain))
                 };
-                // A later configuration may be what decided it: one of the two majorities must be there.
+                // A later configuration may have committed the batch, so a majority of either is enough.
                 let enough =
                     replica.log().configs().iter().filter(|(at, _)| *at <= upto).any(|(_, config)| {
                         config.voters().filter(|voter| holds(voter.id)).count() >= config.majority()
@@ -422,7 +422,7 @@ impl Small {
         Ok(())
     }
 
-    /// Names the state up to what clocks cannot tell apart.
+    /// Hashes the state, with timestamps reduced by `blur`.
     fn fingerprint(&self, text: &mut String) -> u128 {
         text.clear();
         for member in &self.members {
@@ -446,7 +446,7 @@ impl Small {
     }
 }
 
-/// From `start` on: times become past, recent or ahead; what was drawn, nothing.
+/// Rewrites `text` from `start` on: reduces timestamps to past, recent or future, and removes the state of random generators.
 fn blur(text: &mut String, start: usize, now: Nanos) {
     let tail = text.split_off(start);
     let mut rest = tail.as_str();
@@ -467,7 +467,7 @@ fn blur(text: &mut String, start: usize, now: Nanos) {
     text.push_str(rest);
 }
 
-/// Goes through everything within the bounds, or stops at the first violation with the path to it.
+/// Explores all states within the bounds. Stops at the first violation and returns the path to it.
 pub fn explore(bounds: Bounds) -> Result<Outcome, String> {
     let mut seen = HashSet::new();
     let mut text = String::new();
@@ -519,7 +519,7 @@ mod tests {
         states: 60_000,
     };
 
-    /// Two members: an election, a batch, a crash in the midst of it, whatever comes first.
+    /// Two members go through elections, a proposal and a crash, in every order.
     #[test]
     fn two_members_with_a_crash_are_exhausted() {
         let outcome =
@@ -528,30 +528,29 @@ mod tests {
         assert!(outcome.exhausted && outcome.led > 0, "{outcome:?}");
     }
 
-    /// Three members elect one and bring each other in step.
+    /// Three members elect a leader and synchronize their logs.
     #[test]
     fn an_election_of_three_is_exhausted() {
         let outcome = explore(Bounds { timeouts: 1, ..NONE }).unwrap();
         assert!(outcome.exhausted && outcome.led > 0, "{outcome:?}");
     }
 
-    /// A voter loses its disk in the midst of two elections, and comes back empty: whatever it is asked then, and
-    /// whatever its former self has promised, no epoch gets two leaders.
+    /// A voter loses its disk, and with it its promises, during two elections. No epoch may get two leaders.
     #[test]
     fn a_voter_that_loses_its_disk_never_votes_twice() {
         let outcome = explore(Bounds { timeouts: 2, wipes: 1, states: 150_000, ..NONE }).unwrap();
         assert!(outcome.led > 0, "{outcome:?}");
     }
 
-    /// The same with its return: it is made a learner under its new name, then a voter.
+    /// A voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a voter.
     #[test]
     fn a_voter_that_lost_its_disk_is_named_anew() {
         let outcome = explore(Bounds { timeouts: 1, changes: 2, wipes: 1, states: 60_000, ..NONE }).unwrap();
         assert!(outcome.led > 0 && outcome.changed > 0, "{outcome:?}");
     }
 
-    /// A voter becomes a learner and back: old and new majorities meet. Two elections, two changes and a crash at once
-    /// are more than a test can visit, so one of them is left out at a time.
+    /// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a crash
+    /// give too many states for a test, so each search lowers one of these bounds.
     #[test]
     fn changes_of_two_members_are_exhausted() {
         let all = Bounds { nodes: 2, timeouts: 2, changes: 2, crashes: 1, states: 100_000, ..NONE };

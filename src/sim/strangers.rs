@@ -1,10 +1,9 @@
-//! Strangers on the nodes' network (`--strangers`): machines that are no members, and speak as if they were. Some have been
-//! one; some come in the name of a member, from another disk. They say whatever a replica may say, in any epoch.
+//! Strangers are non-members that connect to the peer ports and pose as members (`--strangers`). Some are former members, and
+//! some use a member's id with another incarnation. They send random replica messages with arbitrary epochs. Some have the
+//! cluster's secret: see `impostors`.
 //!
-//! Some have the cluster's secret: see `impostors`.
-//!
-//! These worlds also have voters that sleep through several changes of members and are needed when they wake up: a rule that
-//! keeps strangers out must not keep those apart.
+//! These worlds also partition a voter during several membership changes and need its vote afterwards. The rules that reject
+//! strangers must not lock out such a voter.
 
 use std::sync::Arc;
 
@@ -25,7 +24,7 @@ use crate::schemes::Blow;
 use crate::world::{Event, World};
 
 const COUNT: usize = 3;
-/// No run of elections comes to this epoch: who has promised it was told by a stranger.
+/// Real elections never reach this epoch. A node that promises it has accepted a stranger's message.
 pub const ABSURD: u64 = 1 << 31;
 
 #[derive(Default)]
@@ -34,12 +33,12 @@ pub struct Strangers {
     pub(super) former: Vec<MemberId>,
     pub(super) talks: Talks,
     dials: u64,
-    /// A voter is cut off, and members change meanwhile.
+    /// Until this time, one voter is partitioned while the membership changes.
     sleeps_until: Nanos,
 }
 
 impl Strangers {
-    /// Every world has changes of members, and most members prove who they are.
+    /// Draws a swarm with several voters and membership changes. Three in ten have a cluster secret.
     pub fn swarm(rng: &mut Rng) -> Swarm {
         loop {
             let mut swarm = Swarm::draw(rng);
@@ -55,7 +54,7 @@ impl Strangers {
 }
 
 impl World {
-    /// One into which strangers come.
+    /// Creates a world with strangers.
     pub fn with_strangers(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0x5712 << 32);
         let swarm = Strangers::swarm(&mut rng);
@@ -68,7 +67,7 @@ impl World {
         world
     }
 
-    /// This disk is no member's any more.
+    /// Records that this disk no longer belongs to a member.
     pub(super) fn note_former(&mut self, voice: MemberId) {
         if let Some(strangers) = self.strangers.as_mut().filter(|_| voice.incarnation != Incarnation::OPEN) {
             strangers.former.push(voice);
@@ -136,8 +135,8 @@ impl World {
         self.strangers.iter_mut().for_each(|strangers| drop(strangers.talks.remove(&(at, conn))));
     }
 
-    /// Who it says that it is. Never a disk of which the node has not heard yet that it is no member any more: somebody must
-    /// tell it, and until then a former member may lie. A node that slept may have yet to hear that it was one.
+    /// Picks the identity that a stranger presents to node `to`. Avoids identities that the node may still consider members,
+    /// because it cannot reject those. A lagging node may even learn of a former member's addition later.
     fn guise(&mut self, to: NodeId) -> MemberId {
         let nobody = MemberId { id: NodeId(9), incarnation: Incarnation(self.dice.next_u64()) };
         let other = MemberId { id: NodeId(to.0 % self.swarm.voters + 1), ..nobody };
@@ -153,7 +152,7 @@ impl World {
         if known { nobody } else { voice }
     }
 
-    /// A voter is cut off, members change again and again, and when it is back the leader dies.
+    /// Partitions a voter, changes the membership repeatedly, and kills the leader when the voter returns.
     fn fall_asleep(&mut self) {
         let Some(strangers) = &self.strangers else { return };
         if self.phase != Phase::Storm || self.swarm.voters < 3 {
@@ -172,7 +171,7 @@ impl World {
     }
 }
 
-/// Anything that a replica may say, about logs and epochs that there are and others that there cannot be.
+/// Draws a random replica message, with plausible or impossible indexes and epochs.
 fn speak(dice: &mut Rng, me: MemberId, promised: Epoch, last: Index) -> Msg {
     let epoch = match dice.below(4) {
         0 => promised,
@@ -240,7 +239,7 @@ fn speak(dice: &mut Rng, me: MemberId, promised: Epoch, last: Index) -> Msg {
             count: 1,
             commands: Arc::new(vec![0; 48]),
         },
-        // What a removed member still has: an old configuration that names it.
+        // A removed member still has an old configuration that names it.
         _ => {
             let config = Membership::new(vec![Member::new(me.id, me.incarnation, Role::Voter, "")]);
             Msg::Membership { epoch: Epoch(0), at: Index(0), config }

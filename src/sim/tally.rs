@@ -1,4 +1,4 @@
-//! What happened in a run, counted: a simulator in which a thing never happens proves nothing about it.
+//! Coverage counters. They show which situations a run has actually tested.
 
 use std::fmt;
 
@@ -25,24 +25,24 @@ macro_rules! tally {
 tally! {
     events,
     turns,
-    /// Faults injected, and among them ends of processes.
+    /// Faults injected. `crashes` counts the processes that they killed.
     faults,
     crashes,
     crashes_in_recovery,
     halts,
-    /// Clusters of which all members came to have a newer build, and nodes that had gone back just then.
+    /// Clusters that raised their feature level. `too_old` counts nodes that were rolled back just then.
     raised,
     too_old,
-    /// Operations answered, and those whose fate stayed unknown.
+    /// Operations answered. `unknown` counts those whose outcome stayed unknown.
     acked,
     unknown,
-    /// Changes that were refused since no majority had disk space.
+    /// Writes rejected because no majority had disk space.
     refused_full,
     elections,
     truncations,
     /// Recoveries that found the end of the log torn.
     torn_tails,
-    /// Damage healed, by its class.
+    /// Repairs, by kind of damage.
     repaired_bodies,
     repaired_frames,
     repaired_supers,
@@ -56,11 +56,11 @@ tally! {
     /// Reads whose leader changed before they were confirmed.
     read_races,
     reads_by_clock,
-    /// Histories whose search for an order was given up; by their revisions they are in order.
+    /// Histories that passed the revision check but exceeded the limit of the linearizability search.
     searches_given_up,
     refused_frames,
     torn_writes,
-    /// Writes that landed after the process that had begun them was gone.
+    /// Writes that landed after their process had died.
     late_writes,
     lost_writes,
     misdirected,
@@ -70,63 +70,62 @@ tally! {
     /// Requests that their clients sent again.
     resent,
     resends,
-    /// Old copies of whole disks put back, and worlds in which every copy of a batch was damaged at the end.
+    /// Disks restored from old copies.
     disks_put_back,
     copies_let_in,
     all_copies_lost,
-    /// Worlds in which whoever had a whole log lost its state.
+    /// Worlds in which every node with a complete log lost its snapshot.
     states_lost,
-    /// Worlds in which every snapshot under a log was damaged at the end.
+    /// Worlds in which every snapshot was damaged at the end.
     all_snapshots_lost,
-    /// What sessions came to: answers, events, of them for what was missed; sessions taken along, and run out.
+    /// For `--sessions`: responses, watch events, events delivered after a reconnect, resumed sessions and expired sessions.
     session_replies,
     session_events,
     session_missed,
     session_returns,
     sessions_expired,
-    /// What came to clients of the native door: answers, events, requests sent again over another connection, watches
-    /// that compaction had overtaken; leases and sessions that ran out.
+    /// For native clients: responses, watch events, retried requests, watches cancelled by compaction, and expired leases and
+    /// sessions.
     caller_replies,
     caller_events,
     caller_resent,
     caller_compacted,
     leases_expired,
-    /// Refused messages and orders of nodes that are no members.
+    /// Rejected messages and orders from non-members.
     unheard,
     orders_refused,
-    /// And to clients of the etcd door: answers, events, words of progress, leases renewed.
+    /// For etcd clients: responses, watch events, progress notifications and lease renewals.
     etcd_replies,
     etcd_events,
     etcd_progress,
     leases_renewed,
-    /// And to clients of the Consul door; what ran out of theirs, and probes of their hosts.
+    /// For Consul clients: responses, results of blocking queries, expired sessions and checks, and probes.
     consul_replies,
     consul_news,
     consul_expired,
     consul_probes,
-    /// And to clients of the ZooKeeper door beside them: answers, events, containers and TTL nodes that went, multis that
-    /// failed.
+    /// For ZooKeeper clients in `--realms`: responses, watch events, removed container and TTL znodes, and failed multis.
     keeper_replies,
     keeper_events,
     nodes_reaped,
     multis_failed,
-    /// Worlds that ended, as they should, with a batch of which damage and power loss had left no copy.
+    /// Worlds that correctly halted because damage and power loss left no copy of an uncommitted batch.
     dead_ends,
-    /// Worlds that ended with something decided of which damage to several disks had left nothing, and with word of it.
+    /// Worlds in which damage to several disks destroyed committed data, and a node reported it.
     impasses,
-    /// Nodes that said that nobody can lead.
+    /// Reports that no node can lead.
     alarms,
 }
 
 impl Tally {
-    /// A process has opened its directory.
+    /// Adds the counts of a recovery.
     pub fn recovered(&mut self, report: &Report) {
         self.torn_tails += u64::from(report.cut.is_some());
         self.repaired_frames += report.frames_healed;
         self.repaired_supers += report.bad_supers;
     }
 
-    /// A process is over, or the run is.
+    /// Adds a process's counts when the process or the run ends.
     pub fn ended(&mut self, core: &Core) {
         let counts = core.order.replica().counts;
         self.elections += counts.elections;
@@ -147,7 +146,7 @@ impl Tally {
         self.refused_frames += core.peers.counters().malformed.read();
     }
 
-    /// What must have happened at least once over a few hundred seeds.
+    /// The counters that must be above zero after a few hundred seeds.
     pub fn required(&self, scheme: Scheme) -> Vec<(&'static str, u64)> {
         if scheme == Scheme::Strangers {
             return vec![

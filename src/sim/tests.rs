@@ -1,4 +1,4 @@
-//! What operators are promised of a node that fails alone, in worlds where nothing else goes wrong.
+//! Tests of single failure scenarios, in worlds without other faults.
 
 mod snapshots;
 
@@ -14,7 +14,7 @@ use crate::net::{self, Weather};
 use crate::run::{Scheme, run};
 use crate::world::World;
 
-/// Three voters, and nothing that disturbs them.
+/// A world with three voters whose only faults are jumps of the wall clock.
 fn calm(seed: u64) -> World {
     calm_of(seed, 3)
 }
@@ -25,7 +25,7 @@ fn calm_of(seed: u64, voters: u8) -> World {
     (swarm.voters, swarm.cursed, swarm.kinds) = (voters, None, vec![Fault::WallJump]);
     (swarm.habits, swarm.weather) = (Habits::default(), Weather::default());
     (swarm.puts_back, swarm.is_doomed) = (false, false);
-    swarm.faults = u64::MAX; // So the storm, of wall clocks only, lasts its ten seconds.
+    swarm.faults = u64::MAX; // The storm then lasts its full ten seconds.
     World::of(seed, swarm, rng)
 }
 
@@ -35,7 +35,7 @@ fn until(world: &mut World, what: &str, is_so: impl Fn(&World) -> bool) {
     }
 }
 
-/// Asks this node for a change of members, and waits for its answer.
+/// Sends a membership change to this node and waits for the result.
 fn change(world: &mut World, node: NodeId, change: MemberChange) -> Verdict {
     let process = world.machine(node).process.as_mut().expect("it runs");
     process.verdicts.clear();
@@ -49,8 +49,8 @@ fn change(world: &mut World, node: NodeId, change: MemberChange) -> Verdict {
     verdicts(world)[0].1
 }
 
-/// The leader was gone before its answer had come, or was not listened to any more. The change was made, and the client was told
-/// after five seconds that its outcome was unknown.
+/// Regression: the removed leader's response was lost or ignored. The change succeeded, but after five seconds the client
+/// received "outcome unknown".
 #[test]
 fn a_follower_says_that_the_leader_is_removed() {
     for seed in 1..=4 {
@@ -66,7 +66,7 @@ fn a_follower_says_that_the_leader_is_removed() {
     }
 }
 
-/// A new node that has just said that it is ready could not be promoted, and stood in the way of the next one, for a moment.
+/// Regression: for a moment after a new node reported ready, it could not be promoted and blocked the addition of the next node.
 #[test]
 fn a_learner_that_is_ready_can_vote_at_once() {
     let [fourth, fifth] = [4, 5].map(NodeId);
@@ -82,7 +82,7 @@ fn a_learner_that_is_ready_can_vote_at_once() {
         until(&mut world, "it is ready", |world| {
             let status =
                 world.machines[3].process.as_ref().map(|process| process.core.order.status(world.now));
-            // As `/readyz` has it.
+            // The same condition as in `/readyz`.
             status.is_some_and(|s| s.serving && s.founded && s.decided.0.saturating_sub(s.applied.0) <= 100)
         });
         let next = if votes { add(fifth, false) } else { MemberChange::Promote { node: fourth } };
@@ -90,7 +90,7 @@ fn a_learner_that_is_ready_can_vote_at_once() {
     }
 }
 
-/// Goal: a replica whose state differs from that of all others stops, and says what to do.
+/// A replica whose state differs from all others halts with instructions for the operator.
 #[test]
 fn a_replica_whose_state_differs_is_quarantined() {
     let mut world = calm(7);
@@ -105,7 +105,7 @@ fn a_replica_whose_state_differs_is_quarantined() {
     }
 }
 
-/// Nodes that were removed and still have the secret give orders and call themselves members: see `impostors`.
+/// Removed members that still have the secret send orders and impersonate members. See `impostors`.
 #[test]
 fn orders_of_removed_members_are_refused() {
     let mut refused = 0;
@@ -117,7 +117,7 @@ fn orders_of_removed_members_are_refused() {
     assert!(refused > 0, "nobody has tried");
 }
 
-/// Goal (34): a leader that cannot write makes way within one election time-out, and says what failed.
+/// Invariant 34: a leader that cannot write steps down within one election timeout and reports the failure.
 #[test]
 fn a_leader_whose_disk_fails_makes_way() {
     for seed in 1..=8 {
@@ -137,8 +137,8 @@ fn a_leader_whose_disk_fails_makes_way() {
     }
 }
 
-/// All members are killed, and one comes back: it shows what it knew to be decided, without a leader. It knew only what had
-/// been decided by the last election, and showed an empty state.
+/// All members are killed and one restarts. It must apply the batches that it knew to be committed, even without a leader.
+/// Regression: it knew only the commit index of the last election, and showed an empty state.
 #[test]
 fn a_member_alone_knows_what_was_decided() {
     for seed in 1..=8 {
@@ -159,8 +159,8 @@ fn a_member_alone_knows_what_was_decided() {
     }
 }
 
-/// The disk had room for snapshots, and not for the third segment: the log stayed full whatever was saved. The leader took
-/// no more writes, kept the lead, and had a snapshot made after the other, all of which its followers kept.
+/// Regression: the disk had room for snapshots but not for a third segment, so the log stayed full. The leader accepted no
+/// writes, did not step down, and triggered one snapshot after another. Its followers kept them all.
 #[test]
 fn a_leader_whose_log_stays_full_makes_way() {
     for seed in 1..=3 {
@@ -186,8 +186,8 @@ fn a_leader_whose_log_stays_full_makes_way() {
     }
 }
 
-/// All members restart, one of them with an old copy of its disk. It repeated a boot count, so that the cluster took what its
-/// clients wrote for what it had written before.
+/// All members restart, one with an old copy of its disk. Regression: that member repeated a boot count, so the cluster dropped
+/// its clients' writes as duplicates.
 #[test]
 fn an_old_copy_of_a_disk_that_nobody_remembers_is_of_use() {
     let serve = |world: &mut World| {
@@ -196,7 +196,7 @@ fn an_old_copy_of_a_disk_that_nobody_remembers_is_of_use() {
     };
     for seed in 1..=6 {
         let mut world = calm(seed);
-        (world.swarm.faults, world.tally.crashes) = (0, 1); // The storm ends as soon as enough is answered.
+        (world.swarm.faults, world.tally.crashes) = (0, 1); // End the storm after enough responses.
         serve(&mut world);
         let copy = world.machine(NodeId(2)).disk.copy();
         world.kill(NodeId(2), false);
@@ -212,7 +212,7 @@ fn an_old_copy_of_a_disk_that_nobody_remembers_is_of_use() {
     }
 }
 
-/// No disk has room for another file. Each leader handed over to the next, as full as itself, once a second.
+/// No disk has room for another file. Regression: leadership moved between the equally full nodes once a second.
 #[test]
 fn a_leader_stays_where_all_disks_are_full() {
     for seed in 1..=3 {
@@ -236,8 +236,8 @@ fn a_leader_stays_where_all_disks_are_full() {
     }
 }
 
-/// A batch is lost on one node, the snapshot over it on another, and the third came to neither: each of these losses the
-/// others make good, and all together nobody does. Nobody stops, so nobody used to say anything.
+/// One node loses a batch, another loses the snapshot that covers it, and the third never had either. Each loss alone is
+/// repairable, but the combination is not. Regression: no node halted, so none reported the problem.
 #[test]
 fn a_cluster_that_nobody_can_lead_says_so() {
     let [holder, saver, late] = [1, 2, 3].map(NodeId);
@@ -254,7 +254,7 @@ fn a_cluster_that_nobody_can_lead_says_so() {
     assert!(words.iter().all(|word| said.contains(word)), "{said}");
 }
 
-/// They come back from a loss of power so, if the disk of one stood on an earlier snapshot than the other's.
+/// Builds the scenario above and restarts the nodes. Returns `None` unless `holder` ends up with an older base than `saver`.
 fn bereft(seed: u64, [holder, saver, late]: [NodeId; 3]) -> Option<(World, Index)> {
     let mut world = calm(seed);
     until(&mut world, "clients are served", |world| world.clients.acked > 100 && world.leader().is_some());
@@ -280,7 +280,7 @@ fn bereft(seed: u64, [holder, saver, late]: [NodeId; 3]) -> Option<(World, Index
     let found = journal::examine(disk, &params, expect).ok()?;
     let whole = found.log.slot(lost).is_some_and(|slot| slot.is_present());
     disk.flip(File::Segment(lies.file), lies.body_offset(), 0);
-    // A newer snapshot would make good for either.
+    // Damage the newer snapshots too, since any of them would repair the loss.
     for (node, from) in [(holder, found.sup.marks.base.index.next()), (saver, Index(0))] {
         let disk = &mut world.machine(node).disk;
         let files: Vec<File> = disk.platter().keys().copied().collect();

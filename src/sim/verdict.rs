@@ -1,4 +1,4 @@
-//! The end of a run: whether the members have come to rest, and whether all that was answered is true.
+//! The checks at the end of a run: the members have converged, and all responses were correct.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl World {
         })
     }
 
-    /// What a node is at, in words.
+    /// Describes a node's current activity.
     pub fn doing(&self, node: NodeId) -> String {
         let machine = self.machines.iter().find(|machine| machine.id == node);
         machine.and_then(|machine| Some(machine.process.as_ref()?.core.doing())).unwrap_or_default()
@@ -32,7 +32,7 @@ impl World {
         self.unrest().is_empty()
     }
 
-    /// What keeps the world from being at rest; nothing if it is.
+    /// Describes why the world is not at rest. Empty if it is.
     pub fn unrest(&self) -> String {
         for machine in self.machines.iter().filter(|machine| machine.wanted) {
             if machine.process.is_none() {
@@ -84,7 +84,7 @@ impl World {
         let history = &self.clients.history;
         check::in_order_of_revisions(history).map_err(|refusal| format!("9, 12: {refusal}"))?;
         match check::linearizable(history).map_err(|refusal| *refusal) {
-            // By their revisions the answers are in order; only what nobody answered made the search too long.
+            // The revision check has passed. Operations with unknown outcomes made the search too long.
             Err(Refusal::TooHard { .. }) => self.tally.searches_given_up += 1,
             result => result.map_err(|refusal| format!("12: {refusal}"))?,
         }
@@ -97,7 +97,7 @@ impl World {
         self.judge_disks()
     }
 
-    /// 10: the members' states are equal.
+    /// Invariant 10: the members' states are equal.
     fn judge_states(&mut self) -> Result<(), String> {
         for machine in &mut self.machines {
             if let Some(process) = &mut machine.process {
@@ -110,14 +110,13 @@ impl World {
         Ok(())
     }
 
-    /// 20: whoever has a whole snapshot of an index has the same bytes.
+    /// Invariant 20: all intact snapshots of the same index have the same contents.
     fn judge_snapshots(&mut self) -> Result<(), String> {
         let mut seen: BTreeMap<Index, (NodeId, Trailer)> = BTreeMap::new();
         for machine in &mut self.machines {
             let files: Vec<File> = machine.disk.platter().keys().copied().collect();
             for file in files {
-                // One that was not finished is no snapshot, and is never taken for one. What it vouches for counts, and
-                // not the padding behind that.
+                // Skip unfinished snapshots. Compare the trailers, whose hash covers the data but not the padding.
                 let Some(index) = file.snapshot() else { continue };
                 let checked = journal::snapshot::check(&mut machine.disk, CLUSTER, index, |_| {});
                 let Ok(Checked { trailer, .. }) = checked else { continue };
@@ -133,7 +132,8 @@ impl World {
         Ok(())
     }
 
-    /// 17, 18, 21: after a last loss of power every disk tells the whole of what was decided, twice the same.
+    /// Invariants 17, 18 and 21: after a final power loss, every disk recovers the committed log, and a second recovery gives the
+    /// same result.
     fn judge_disks(&mut self) -> Result<(), String> {
         let nodes: Vec<NodeId> = self.replicas().map(|(node, ..)| node).collect();
         for &node in &nodes {
@@ -170,7 +170,7 @@ impl World {
                 let slot = slots.iter().find(|slot| slot.index == index);
                 let chain = slot.and_then(|slot| slot.head).map(|head| head.chain);
                 let whole = slot.is_some_and(|slot| slot.is_present());
-                // Damage since it was last looked at is the world's doing, and not yet known to the node.
+                // Tolerate injected damage that the node has not discovered yet.
                 if chain != self.oracles.chain(index) && whole {
                     return Err(format!("17: node {node} has another batch at {index} than was decided"));
                 }
@@ -182,7 +182,7 @@ impl World {
         Ok(())
     }
 
-    /// What a run leaves to be added up.
+    /// Collects the remaining counters at the end of a run.
     pub fn close_books(&mut self) {
         let nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         self.tally.acked = self.clients.acked;
@@ -210,7 +210,7 @@ impl World {
     }
 }
 
-/// A node's state in a line.
+/// Describes a replica's state in one line.
 pub fn describe(replica: &Replica) -> String {
     let log = replica.log();
     format!(

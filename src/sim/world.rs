@@ -1,8 +1,8 @@
-//! The world: a heap of events by virtual time, and what each of them does to the nodes.
+//! The simulator's event loop: a heap of events ordered by virtual time, and their handlers.
 //!
-//! A run has three phases. In the storm anything may happen, and nothing that was answered may be lost. Then
-//! faults end and the world must heal: clients are served again within a bound. At last the clients fall silent
-//! and all members must come to rest, equal.
+//! A run has three phases. During the storm, faults are injected, and no acknowledged write may be lost. During healing, the
+//! faults have ended, and the cluster must serve clients again within a time limit. During rest, the clients stop, and all
+//! members must converge to the same state.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -30,13 +30,13 @@ use crate::strangers::{ABSURD, Strangers};
 use crate::tally::Tally;
 use crate::verdict::describe;
 
-/// Turns in a row after which a node asked for another at once: more is a loop that never sleeps.
+/// A node that runs more turns than this without sleeping is in a busy loop.
 const SPINS_MAX: u32 = 20_000;
-/// Seeds of worlds with guests are not those of worlds without.
+/// Mixed into the seed, so that worlds with guests differ from plain worlds.
 const GUESTS: u64 = 0x7a6b << 32;
-/// Nor are those of worlds with callers.
+/// Mixed into the seed of worlds with callers.
 const CALLERS: u64 = 0x6b76 << 32;
-/// Machines: the founding members and two that may join.
+/// The number of extra machines that may join the founding members.
 pub const SPARES: u8 = 2;
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub enum Event {
     Agenda,
 }
 
-/// Orders by time, then by a tie drawn from the seed, then by age.
+/// A scheduled event. Ordered by time, then by a random tie-breaker, then by insertion.
 struct Entry(Reverse<(Nanos, u32, u64)>, Event);
 
 impl PartialEq for Entry {
@@ -79,12 +79,12 @@ impl Ord for Entry {
     }
 }
 
-/// The run in one number, and with `print` line by line.
+/// A running hash of all events. With `print`, the run also prints a trace.
 #[derive(Debug, Default)]
 pub struct Trace {
     pub hash: u64,
     pub print: bool,
-    /// What was last printed of each node.
+    /// The last printed state of each node.
     shown: [String; 16],
 }
 
@@ -100,9 +100,9 @@ pub struct World {
     pub now: Nanos,
     heap: BinaryHeap<Entry>,
     count: u64,
-    /// For ties and the length of turns.
+    /// Draws tie-breakers and the duration of turns.
     pub(super) rng: Rng,
-    /// For what goes wrong, and when.
+    /// Draws faults and their timing.
     pub dice: Rng,
     pub machines: Vec<Machine>,
     pub net: VirtualNet,
@@ -119,13 +119,13 @@ pub struct World {
     pub(super) acked_before: u64,
     /// The highest feature level that any node has been at.
     pub level: u16,
-    /// Changes of members still to be made, one after the other.
+    /// Pending membership changes, in order.
     pub agenda: VecDeque<(NodeId, Option<Role>)>,
-    /// Whose last batch has rotted: elsewhere it may stand on one disk only, which must not die then (seed 9313).
+    /// The node whose last batch was corrupted. The other disks must not fail, as one may hold the only copy (seed 9313).
     pub(super) rotted: Option<NodeId>,
-    /// Clients begin nothing new until then.
+    /// Clients start no operations before this time.
     pub quiet_until: Nanos,
-    /// Moments that are waited for.
+    /// Faults that wait for a node to reach a given moment.
     pub traps: Vec<Trap>,
     pub epilogue: Epilogue,
     pub failure: Option<String>,
@@ -138,7 +138,7 @@ impl World {
         World::of(seed, swarm, rng)
     }
 
-    /// One into which clients of the ZooKeeper door come, too.
+    /// Creates a world with guests: ZooKeeper clients that test sessions.
     pub fn with_guests(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ GUESTS);
         let swarm = Guests::swarm(&mut rng);
@@ -152,7 +152,7 @@ impl World {
         world
     }
 
-    /// One into which clients of the native door come, too, and of others.
+    /// Creates a world with callers: native clients and, depending on `scheme`, clients of other doors.
     pub fn with_callers(seed: u64, scheme: Scheme) -> World {
         let mut rng = Rng::new(seed ^ CALLERS);
         let mut swarm = Callers::swarm(&mut rng);
@@ -231,7 +231,8 @@ impl World {
 
     /// Formats the founding members' disks and starts everything.
     fn found(&mut self) {
-        // Half of the worlds know their founders' disks beforehand, as `quorate dev` could; the others must meet.
+        // In half of the worlds, the initial configuration names the founders' incarnations. Otherwise the founders must exchange
+        // them.
         let named = self.seed % 4 < 2 || self.swarm.has_strangers;
         let founder = |id: NodeId| {
             let incarnation = if named { self.next_incarnation(id) } else { Incarnation::OPEN };
@@ -251,11 +252,11 @@ impl World {
         self.next_fault();
     }
 
-    /// A new disk for a member; with an empty configuration for one that joins.
+    /// Formats a new disk for a member. A joining member gets an empty configuration.
     pub fn format(&mut self, node: NodeId, config: Membership) {
         let params = self.swarm.params;
         let incarnation = self.next_incarnation(node);
-        // By a clock that may be behind the one that the disk before was formatted by.
+        // The first boot count may be lower than the previous disk's, as if the clock had gone back.
         let life = BootCount(incarnation.0 >> 20);
         let former = std::mem::replace(&mut self.machine(node).incarnation, incarnation);
         self.note_former(MemberId { id: node, incarnation: former });
@@ -268,7 +269,7 @@ impl World {
         disk.notes.incarnation = incarnation;
     }
 
-    /// What a disk formatted now would draw.
+    /// The incarnation that a disk gets if it is formatted now.
     fn next_incarnation(&self, node: NodeId) -> Incarnation {
         let mut rng = Rng::new(self.seed ^ u64::from(node.0) << 56 ^ self.now.0.rotate_left(8));
         Incarnation(rng.next_u64().max(1))
@@ -278,13 +279,13 @@ impl World {
         &mut self.machines[usize::from(node.0) - 1]
     }
 
-    /// Who leads, as far as it knows itself: the one of the highest epoch.
+    /// The node with the highest epoch among those that consider themselves the leader.
     pub fn leader(&self) -> Option<NodeId> {
         let replicas = self.machines.iter().filter_map(|m| Some(m.process.as_ref()?.core.order.replica()));
         replicas.filter(|r| r.is_leader()).max_by_key(|r| r.promised()).map(|r| r.me())
     }
 
-    /// Nodes that a client may turn to.
+    /// The nodes that a client may connect to.
     pub(super) fn doors(&self) -> Vec<NodeId> {
         self.machines.iter().filter(|machine| machine.wanted).map(|machine| machine.id).collect()
     }
@@ -313,7 +314,7 @@ impl World {
         while self.step() {}
     }
 
-    /// The next event. False: it is over.
+    /// Handles the next event. Returns false when the run has ended.
     pub fn step(&mut self) -> bool {
         let Some(Entry(Reverse((at, ..)), event)) = self.heap.pop() else {
             self.fail("nothing is left to happen".into());
@@ -408,7 +409,7 @@ impl World {
         self.schedule(Nanos(us * 1_000), Event::Fault);
     }
 
-    /// Requests that nodes have made of disks and net go into the heap.
+    /// Schedules the disk and network operations that the nodes have started.
     fn gather(&mut self) {
         for place in 0..self.machines.len() {
             let machine = &mut self.machines[place];
@@ -446,13 +447,13 @@ impl World {
         self.wake(node, cost);
     }
 
-    /// A turn is due at once, or when what it costs has passed.
+    /// Schedules a turn of the node after the given delay.
     pub fn wake(&mut self, node: NodeId, after: Nanos) {
         let now = self.now;
         let machine = self.machine(node);
         let due = now.plus(after).max(machine.paused_until);
         if machine.wake <= due && machine.wake >= now {
-            return; // One is under way already.
+            return; // An earlier turn is already scheduled.
         }
         machine.wake = due;
         let life = machine.life;
@@ -510,7 +511,7 @@ impl World {
         }
     }
 
-    /// A leader whose lease stands while this node has committed in a later epoch.
+    /// Finds an old leader whose lease is still valid although `node` has committed in a later epoch.
     fn reads_alone_beside(&self, node: NodeId) -> Option<NodeId> {
         let epoch = self.machines[usize::from(node.0) - 1].replica()?.leads()?;
         let alone = |machine: &&Machine| {
@@ -520,7 +521,7 @@ impl World {
         self.machines.iter().find(alone).map(|machine| machine.id)
     }
 
-    /// Holds the node's state against what must be true.
+    /// Checks the invariants on this node.
     fn judge(&mut self, node: NodeId) {
         let machines = &self.machines;
         let machine = &machines[usize::from(node.0) - 1];
@@ -555,11 +556,11 @@ impl World {
         if self.phase == Phase::Doomed {
             self.epilogue.hear(&why);
         } else if self.is_dead_end(node) {
-            // It is right: its promise is to say so and to stop. The world cannot go on.
+            // Reporting the loss and halting is correct here. The run cannot continue.
             self.tally.dead_ends += 1;
             return self.enter(Phase::Over);
         } else if machine.newest < FEATURE_OF_TESTS && why.contains("start the newer release") {
-            // All others have it, and so has this one from now on.
+            // All other nodes have the newer build. This node restarts with it, too.
             self.level = FEATURE_OF_TESTS;
             self.tally.too_old += 1;
         } else if machine.disk.complaints() == machine.complaints {

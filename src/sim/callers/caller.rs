@@ -1,5 +1,5 @@
-//! A client of the native door: it speaks the protocol over whatever connection it has, sends again what a session owes
-//! it, and holds each answer and event against the log.
+//! A simulated client of the native door. It retries the unanswered writes of its session after a reconnect, and checks each
+//! response and event against the log.
 
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
@@ -17,21 +17,21 @@ use super::judge::{Judge, Verdict, short};
 use super::wishes::{Known, Taste, Wish};
 use super::{Line, Talks};
 
-/// Numbers of whatever is no write begin here.
+/// Requests other than a session's writes are numbered from here.
 const OTHERS: u64 = 1 << 40;
 const TTL_MS: u32 = 2_000;
 
-/// What all clients share.
+/// State shared by all clients.
 pub struct Common {
     pub taste: Taste,
     pub judge: Judge,
-    /// To clients of the Consul door.
+    /// The responses that Consul clients have received.
     pub consul: Told,
-    /// The highest revision that anybody was shown.
+    /// The highest revision that any client has seen.
     pub told: u64,
-    /// The highest zxid of the tree realm.
+    /// The highest zxid that any client has seen.
     pub told_tree: u64,
-    /// Writes so far, by their bytes.
+    /// The hashes of all writes sent so far.
     written: HashSet<u128>,
     fresh: u64,
     pub tally: Tally,
@@ -43,15 +43,15 @@ pub struct Tally {
     pub events: u64,
     pub resent: u64,
     pub compacted: u64,
-    /// Of ZooKeeper's clients.
+    /// Counters for ZooKeeper clients.
     pub tree_replies: u64,
     pub tree_events: u64,
-    /// Of etcd's.
+    /// Counters for etcd clients.
     pub etcd_replies: u64,
     pub etcd_events: u64,
     pub progress: u64,
     pub renewals: u64,
-    /// Of Consul's.
+    /// Counters for Consul clients.
     pub consul_replies: u64,
     pub consul_news: u64,
 }
@@ -63,7 +63,7 @@ enum Asked {
         resent: bool,
     },
     Open,
-    /// `floor`: what had been shown before it was asked.
+    /// `floor` is the lowest revision that the response may show.
     Read {
         query: Query,
         linear: bool,
@@ -73,17 +73,17 @@ enum Asked {
     Other,
 }
 
-/// A watch, and how far its events were told.
+/// A watch and its position in the model's list of changes.
 struct Watch {
     history: History,
-    /// The next of the model's changes.
+    /// The index of the next change to expect.
     at: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Exact {
     id: u64,
-    /// Its last request.
+    /// The number of the session's last request.
     last: u64,
 }
 
@@ -93,11 +93,11 @@ pub struct Caller {
     asked: BTreeMap<u64, Asked>,
     watches: BTreeMap<u64, Watch>,
     exact: Option<Exact>,
-    /// Writes of its session that were never answered.
+    /// The session's unanswered writes, to be retried on the next connection.
     owed: BTreeMap<u64, (u128, Rc<Vec<u8>>)>,
     leases: Vec<u64>,
     next: u64,
-    /// The highest revision that any server has shown it.
+    /// The highest revision that this client has seen.
     seen: u64,
 }
 
@@ -113,7 +113,8 @@ impl Common {
         self.fresh
     }
 
-    /// Whether a client that cannot tell its writes apart may send this one, too: not if one that can has sent it.
+    /// Registers a write from a client whose writes need not be unique. Returns false if a native client has sent the same bytes,
+    /// which must stay unique.
     pub fn may_repeat(&mut self, payload: u128) -> bool {
         if !self.written.insert(payload) && !self.judge.sent.contains_key(&payload) {
             return false;
@@ -122,8 +123,8 @@ impl Common {
         true
     }
 
-    /// The bytes of a write that nobody has sent before: what stands in front of an archive is not looked at. A guarded
-    /// put alone would come into the log without that.
+    /// Encodes a write and makes its bytes unique. A duplicate gets a fresh prefix, which the decoder ignores. A lone guarded put
+    /// would lose that prefix in the log, so it also gets an empty transaction.
     fn seal(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
         let mut bytes = write.encode();
         if !self.written.insert(hash128(&bytes)) {
@@ -183,7 +184,7 @@ impl Caller {
                 }
                 let oldest = self.asked.keys().next().copied().unwrap_or(u64::MAX);
                 let number = match &mut self.exact {
-                    // Of a window's requests the first must be answered before the next window's first is sent.
+                    // The session's window is full until its oldest request is answered.
                     Some(exact) if exact.last + 1 >= oldest.saturating_add(common.taste.depth as u64) => {
                         return;
                     }
@@ -289,7 +290,7 @@ impl Caller {
         match (asked, Fault::from_code(code), Status::from_code(code)) {
             (Some(Asked::Write { .. }), Some(Fault::Unknown), _) if self.exact.is_none() => Ok(()),
             (Some(Asked::Write { payload, write, .. }), Some(Fault::Unknown), _) => {
-                // Its session has the answer: asked for over another connection.
+                // Retry on another connection. The session keeps the result.
                 self.owed.insert(number, (payload, write));
                 self.line.is_off = true;
                 Ok(())
@@ -324,7 +325,7 @@ impl Caller {
                 let session = self.exact.map_or(0, |exact| exact.id);
                 match common.judge.judge_write(payload, session, resent, body)? {
                     Some(revision) => shown = revision,
-                    // What else it owed is gone as well.
+                    // The session has ended, and the results of its other writes are lost.
                     None => (self.exact, self.line.is_off) = (None, true),
                 }
                 self.learn(&write);
@@ -369,7 +370,7 @@ impl Caller {
         Ok(())
     }
 
-    /// A write of its own was answered: which leases it may use.
+    /// Remembers the lease that an answered write has granted, if any.
     fn learn(&mut self, write: &[u8]) {
         if let Some(write) = Write::open(write)
             && let Some(ops::ArchivedOp::Grant(grant)) = write.ops.first()
@@ -387,13 +388,13 @@ impl Talks for Caller {
         &mut self.line
     }
 
-    /// For answers, or for a connection over which its watches go on (seed 592: the world ended just as one was cut off).
+    /// Includes watches that wait for a new connection. With seed 592, the run ended just after a disconnect.
     fn waits(&self) -> bool {
         let resumes = !self.line.open && !self.watches.is_empty();
         !self.asked.is_empty() || !self.owed.is_empty() || resumes
     }
 
-    /// The first bytes of a connection: libraries send what they owe right behind the greeting.
+    /// Like a real client library, sends retries and watches right after the greeting.
     fn connect(&mut self, now: Nanos, common: &mut Common) -> Vec<u8> {
         let (mut out, session) = (Vec::new(), self.exact.map_or(0, |exact| exact.id));
         (self.line.open, self.line.is_off, self.line.waits_since) = (false, false, now);
@@ -415,7 +416,7 @@ impl Talks for Caller {
         out
     }
 
-    /// Whatever it waits for is gone with the connection, but what its session owes it.
+    /// Drops all pending requests except watches and the session's writes.
     fn disconnected(&mut self, common: &mut Common) {
         (self.line.open, self.line.is_off) = (false, true);
         self.inbox.clear();
@@ -431,7 +432,7 @@ impl Talks for Caller {
         if self.exact.is_none() {
             self.owed.clear();
         }
-        // All of the last revision once more: some of it may be missing.
+        // Resume at the last revision seen, because some of its events may be missing.
         for watch in self.watches.values_mut() {
             let changes = &common.judge.model.changes;
             if watch.at > 0 && watch.history.revision > 0 {
@@ -440,7 +441,6 @@ impl Talks for Caller {
         }
     }
 
-    /// What it wants now, if anything.
     fn talk(&mut self, now: Nanos, common: &mut Common, eager: bool) -> Vec<u8> {
         let mut out = Vec::new();
         if !eager {
@@ -463,7 +463,6 @@ impl Talks for Caller {
         out
     }
 
-    /// What came; returns what it says to that.
     fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>> {
         self.inbox.extend_from_slice(bytes);
         let (inbox, mut out) = (std::mem::take(&mut self.inbox), Vec::new());
@@ -479,7 +478,6 @@ impl Talks for Caller {
         Ok(out)
     }
 
-    /// What its watches have not been told, though the log has it.
     fn lacks(&self, common: &Common) -> Option<String> {
         let lacks = |watch: &Watch| {
             let changes = common.judge.model.changes.get(watch.at..)?;
@@ -491,12 +489,12 @@ impl Talks for Caller {
 }
 
 impl Watch {
-    /// Some begin in the future.
+    /// Whether the watch covers this change. A watch may start at a future revision.
     fn wants(&self, rec: &Rec) -> bool {
         rec.modified >= self.history.revision && ops::within(&rec.key, &self.history.key, &self.history.end)
     }
 
-    /// 26: every change of what it watches, in order, once. Returns the highest revision told of.
+    /// Invariant 26: a watch receives every matching change once and in order. Returns the highest revision received.
     fn on_event(&mut self, body: &[u8], common: &mut Common) -> Verdict<u64> {
         let model = &common.judge.model;
         let mut last = 0;
@@ -534,7 +532,7 @@ impl Watch {
         Ok(last)
     }
 
-    /// It goes on from `revision`, or could not begin.
+    /// Checks the end of a watch. Either its start was compacted, or it has received all changes below `revision`.
     fn on_end(&self, code: u16, revision: u64, common: &mut Common) -> Verdict {
         let judge = &common.judge;
         if Status::from_code(code) == Some(Status::Compacted) {
@@ -563,7 +561,7 @@ impl Watch {
 }
 
 impl Judge {
-    /// The first change of a revision or of a later one.
+    /// The index of the first change at or after `revision`.
     pub fn after(&self, revision: u64) -> usize {
         self.model.changes.partition_point(|rec| rec.modified < revision)
     }

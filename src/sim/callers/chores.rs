@@ -1,38 +1,38 @@
-//! What clients of the ZooKeeper door want in one world: a few folders in which they make, count, lock and clean up, each
-//! in the others' way.
+//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes in the same few folders, so that they
+//! conflict.
 
 use quorate_base::Rng;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::{acl, multi};
 
-/// A node that its client has heard of, and the version that it had.
+/// The path of a znode that the client has seen, and its version then.
 pub type Known = (Vec<u8>, i32);
 
-/// What one client draws from.
+/// The request generator of one client.
 pub struct Chores<'a> {
     pub rng: &'a mut Rng,
     pub at: usize,
     pub known: &'a [Known],
-    /// Nodes made in one request at most, where folders are filled.
+    /// The most znodes that one request creates.
     pub bulk: u64,
-    /// Chance that data is as large as may be, and how large that is.
+    /// The probability of maximum-size data, and that size.
     pub huge: (f64, usize),
 }
 
 pub enum Chore {
     Write(i32, Vec<u8>),
-    /// True: with a watch.
+    /// The flag sets a watch.
     Read(i32, Vec<u8>, bool),
-    /// A watch that stays; true: of all that lies below, too.
+    /// A persistent watch. The flag makes it recursive.
     Lasting(Vec<u8>, bool),
     Sync,
     Goodbye,
 }
 
-/// Those who have shown who they are, and what they leave to the others.
+/// An ACL that gives all permissions to the creator's identities and read permission to all clients.
 const OWN: &[u8] = b"\0\0\0\x02\0\0\0\x1f\0\0\0\x04auth\0\0\0\0\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
-/// The same, and nothing for anybody else.
+/// An ACL that gives permissions only to the creator's identities.
 const HIDDEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x04auth\0\0\0\0";
 
 impl Chores<'_> {
@@ -40,7 +40,7 @@ impl Chores<'_> {
         format!("/{}", self.rng.pick(&["a", "b", "c"])).into_bytes()
     }
 
-    /// A node that may be there, and the version that it may have.
+    /// Draws a path that may exist, and a plausible version.
     fn node(&mut self) -> Known {
         let (path, version) = match self.rng.chance(0.5) && !self.known.is_empty() {
             true => self.rng.pick(self.known).clone(),
@@ -56,7 +56,7 @@ impl Chores<'_> {
         vec![b'd'; size]
     }
 
-    /// Any form of create, and its operation.
+    /// Draws any kind of create. Returns its opcode and record.
     fn create(&mut self) -> (i32, Vec<u8>) {
         if self.rng.chance(0.2) {
             let folder = self.folder();
@@ -87,7 +87,7 @@ impl Chores<'_> {
         (code, record)
     }
 
-    /// What a multi may hold, too.
+    /// Draws a write that may also be part of a multi.
     fn change(&mut self) -> (i32, Vec<u8>) {
         let (path, version) = self.node();
         match self.rng.below(10) {
@@ -113,7 +113,7 @@ impl Chores<'_> {
         parts
     }
 
-    /// Many nodes at once: of its session, mostly.
+    /// Creates many znodes at once, usually ephemeral ones.
     fn fill(&mut self) -> Vec<(i32, Vec<u8>)> {
         let (folder, flags) = (self.folder(), i32::from(self.rng.chance(0.8)));
         let (count, from) = (self.rng.between(1, self.bulk), self.rng.below(10_000));
@@ -121,7 +121,7 @@ impl Chores<'_> {
         (0..count).map(|n| (op::CREATE, create(&path(n), b"", acl::OPEN, flags))).collect()
     }
 
-    /// Limits for a folder, with all that belongs to them, or their end.
+    /// Creates or deletes the znodes that define a folder's quota.
     fn limit(&mut self) -> Vec<(i32, Vec<u8>)> {
         let at = [&b"/zookeeper/quota"[..], &self.folder()[..]].concat();
         let names = ["", "/zookeeper_limits", "/zookeeper_stats"];
@@ -156,7 +156,7 @@ impl Chores<'_> {
             28..38 => together(&self.several()),
             38..42 => together(&self.fill()),
             42..44 => {
-                // A folder is cleaned up, as far as its client knows it.
+                // Delete the znodes that the client has seen most recently.
                 let gone = self.known.iter().rev().take(self.bulk as usize);
                 together(&gone.map(|(path, _)| (op::DELETE, versioned(path, -1))).collect::<Vec<_>>())
             }

@@ -1,5 +1,5 @@
-//! A client of the Consul door: it writes, swaps, locks and reads keys, waits for news of them and holds a session alive, one
-//! request after the other over HTTP/1.1. It does not know the log: what all such clients are told must fit together.
+//! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and renews a session, one HTTP/1.1
+//! request at a time. Its responses are not checked against the log, but must be consistent with those of the other clients.
 
 pub mod host;
 pub mod roll;
@@ -21,12 +21,12 @@ use super::{Line, Talks};
 
 const KEYS: u64 = 4;
 const LOCK: &str = "lock";
-/// The least that Consul takes.
+/// The shortest session TTL that Consul accepts.
 const TTL: Nanos = Nanos(10_000_000_000);
-/// A session lives for twice as long.
+/// A session expires after twice its TTL.
 const SPAN: Nanos = Nanos(2 * TTL.0);
 
-/// What all of them were told.
+/// The combined observations of all Consul clients.
 #[derive(Default)]
 pub struct Told {
     /// The value that a key had at an index.
@@ -35,9 +35,9 @@ pub struct Told {
     newest: BTreeMap<String, u64>,
     /// Indexes from which a key was swapped.
     swapped: BTreeSet<(String, u64)>,
-    /// Who holds the lock, by its count.
+    /// The session that held the lock at each `LockIndex`.
     holders: BTreeMap<u64, String>,
-    /// Values of writes that were certainly not done.
+    /// The values of writes that definitely failed.
     undone: BTreeSet<String>,
     pub roll: Roll,
 }
@@ -47,7 +47,7 @@ impl Told {
         self.newest.get(key).copied().unwrap_or(0)
     }
 
-    /// `floor`: the index that somebody had been told before this was asked.
+    /// Checks and records an observed value. `floor` is the lowest index allowed, given the responses before this request.
     fn show(&mut self, key: &str, index: u64, value: &str, floor: u64) -> Verdict {
         if index < floor {
             return Err(format!("12: {key} is shown as of index {index}, {floor} had been told before"));
@@ -80,10 +80,10 @@ pub struct Consul {
     inbox: Vec<u8>,
     asked: Option<Asked>,
     session: Option<String>,
-    /// It has ended that session, and been told so. It goes on to use it for a while.
+    /// The session was successfully destroyed. The client keeps using it for a while, which must fail.
     is_over: bool,
     asked_at: Nanos,
-    /// The index that it has seen of each key.
+    /// The last index that this client has seen for each key.
     seen: BTreeMap<String, u64>,
 }
 
@@ -204,7 +204,7 @@ impl Consul {
                 let life = self.session.as_ref().and_then(|id| common.consul.roll.sessions.get_mut(id));
                 life.into_iter().for_each(|life| life.is_heard(self.asked_at, now, true));
             }
-            // Whether it ended too early is seen in the catalog.
+            // `Roll` checks whether the session expired too early.
             (Asked::Renew, 404) => (self.session, self.is_over) = (None, false),
             (Asked::End, 200) => self.is_over = true,
             (Asked::Write { from: Some(_), .. } | Asked::Lock | Asked::Unlock, 409) => {}
@@ -224,7 +224,7 @@ impl Talks for Consul {
         self.asked.is_some()
     }
 
-    /// Nobody greets here.
+    /// HTTP/1.1 has no handshake.
     fn connect(&mut self, now: Nanos, _: &mut Common) -> Vec<u8> {
         (self.line.open, self.line.is_off, self.line.waits_since) = (true, false, now);
         Vec::new()
@@ -234,7 +234,7 @@ impl Talks for Consul {
         (self.line.open, self.line.is_off) = (false, true);
         self.inbox.clear();
         if let Some(Asked::End) = self.asked.take() {
-            self.session = None; // Nobody knows whether it is over.
+            self.session = None; // The session may or may not have been destroyed.
         }
     }
 

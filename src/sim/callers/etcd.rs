@@ -1,5 +1,5 @@
-//! A client of the etcd door: calls over one HTTP/2 connection, watches on a stream of their own and leases that it keeps
-//! alive on another. It holds each response against the log.
+//! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for lease renewals, and checks
+//! each response against the log.
 
 mod members;
 mod watch;
@@ -21,21 +21,22 @@ use super::caller::Common;
 use super::judge::{Verdict, short};
 use super::{Line, Talks};
 
-/// gRPC's codes for what is refused, and for what nobody knows.
+/// gRPC status codes.
 const EXHAUSTED: u8 = 8;
 const OUT_OF_RANGE: u8 = 11;
 const UNAVAILABLE: u8 = 14;
 const UNKNOWN: u8 = 2;
 const NOT_FOUND: u8 = 5;
-/// All want the same lock.
+/// All clients compete for this lock.
 const LOCK: &[u8] = b"lock";
 const WATCHES: usize = 6;
-/// A lease may be renewed so late: its end is on the way, perhaps.
+/// Clients renew a lease up to this long after its deadline, to race with its expiry.
 const MOMENT: Nanos = Nanos(16_000_000);
 
-/// `floor`: the revision that anybody had been shown before it was asked; of a serializable read, this client.
+/// A pending call. `floor` is the highest revision that any client had seen when it was sent. For a serializable read, only this
+/// connection counts.
 enum Asked {
-    /// `payload`: the command that the log has then. `None`: it is refused before.
+    /// `payload` is the hash of the command in the log, or `None` if the door must reject the request.
     Write {
         payload: Option<u128>,
         kind: u8,
@@ -61,20 +62,20 @@ pub struct Etcd {
     grpc: Grpc,
     asked: BTreeMap<u32, Asked>,
     leases: Vec<u64>,
-    /// When those end that were last granted or renewed, about.
+    /// The approximate deadlines of recently granted or renewed leases.
     ends: BTreeMap<u64, Nanos>,
-    /// Renewals that are not answered: the lease, and how often the log had renewed it.
+    /// Pending renewals: the lease, and its number of committed renewals when the request was sent.
     renewing: VecDeque<(u64, u64)>,
     renewals: u32,
     watches: BTreeMap<i64, Watch>,
-    /// Those that are asked for.
+    /// Watches whose creation is pending.
     creating: VecDeque<Watch>,
     watching: u32,
-    /// Those of the last connection.
+    /// Watches to resume on the next connection.
     lost: Vec<Watch>,
-    /// The highest revision of this connection.
+    /// The highest revision seen on this connection.
     seen: u64,
-    /// The key of a lock that it holds, or held.
+    /// The key of the lock that this client last acquired.
     lock: Vec<u8>,
 }
 
@@ -219,7 +220,7 @@ impl Etcd {
                 let mut want = draw.find();
                 plain(&mut want);
                 if self.line.rng.chance(0.2) {
-                    // All keys, and more than one answer may hold.
+                    // Read all keys, which may exceed the size of one response.
                     (want.key, want.end, want.limit) = (vec![0], vec![0], 0);
                 }
                 self.read(now, common, out, want);
@@ -279,7 +280,7 @@ impl Etcd {
         self.renewing.push_back((lease, common.judge.renewals(lease)));
     }
 
-    /// It has just heard that this lease has so many seconds.
+    /// Records a lease's deadline from the TTL just received.
     fn note_end(&mut self, lease: u64, ttl_s: u64) {
         self.ends.retain(|lease, _| self.leases.contains(lease));
         self.ends.insert(lease, self.line.waits_since.plus(Nanos::from_millis(1_000 * ttl_s)));
@@ -406,7 +407,7 @@ impl Etcd {
             }
             (0, _) => Ok(()),
             (code, Asked::Members) if members::is_answer(code) => Ok(()),
-            // The lease may have ended while it waited, or before.
+            // The lease may have expired before or during the wait for the lock.
             (UNKNOWN | NOT_FOUND | EXHAUSTED, Asked::Lock) | (EXHAUSTED, Asked::Unlock) => Ok(()),
             (OUT_OF_RANGE, Asked::Read { want, floor, .. }) => {
                 let is_readable = (common.judge.model.compacted..=floor).contains(&want.revision);
@@ -423,7 +424,7 @@ impl Etcd {
         }
     }
 
-    /// 24: who is told that a lease was renewed finds that in the log.
+    /// Invariant 24: every acknowledged renewal is in the log.
     fn on_renewed(&mut self, message: &[u8], common: &mut Common) -> Verdict<u64> {
         let (lease, before) = self.renewing.pop_front().ok_or("a renewal that nobody has asked for")?;
         let (named, ttl) = (number_in(message, 2), number_in(message, 3));
@@ -485,7 +486,7 @@ impl Etcd {
     }
 }
 
-/// Only what has one answer, whoever sorts.
+/// Removes filters and sorts by key, so that the range has only one correct result.
 fn plain(range: &mut Range) {
     range.flags &= flag::KEYS_ONLY | flag::COUNT_ONLY | flag::DESCEND;
     let Range { key, end, revision, limit, flags, .. } = std::mem::take(range);
@@ -510,7 +511,7 @@ impl Talks for Etcd {
         self.grpc.connect()
     }
 
-    /// What became of its writes it never learns.
+    /// The outcomes of pending writes stay unknown.
     fn disconnected(&mut self, _common: &mut Common) {
         (self.line.open, self.line.is_off) = (false, true);
         self.asked.clear();

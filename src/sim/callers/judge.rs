@@ -1,7 +1,7 @@
-//! The decided log carried out once more, by a model that knows no slices, no stages and no snapshots: what every write
-//! must have come to, whoever waits for it, and what every reader must have been shown.
+//! Replays the committed log on simple models, without slices, stages or snapshots, to compute the expected result of every write
+//! and read.
 //!
-//! It takes each batch from whichever node applies it first, so it knows at least as much as anybody who answers.
+//! The judge takes each batch from the first node that applies it, so it is never behind a node that responds.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use rkyv::rancor::Failure;
 
 pub type Verdict<T = ()> = Result<T, String>;
 
-/// What a write came to.
+/// The expected result of a write.
 struct Outcome {
     write: Write,
-    /// Of each operation, and the revision since.
+    /// Each operation's result and the revision after it.
     outs: Vec<(Out, u64)>,
 }
 
@@ -31,7 +31,7 @@ struct Session {
     window: u64,
     since: Nanos,
     ttl: Nanos,
-    /// The last request in each place of the window.
+    /// The last request in each slot of the window.
     places: BTreeMap<u64, u64>,
     high: u64,
 }
@@ -41,22 +41,22 @@ pub struct Judge {
     pub model: Model,
     pub tree: tree::model::Model,
     origins: BTreeMap<Origin, u64>,
-    /// The lives of each node that have written, the present one last.
+    /// Each node's boot counts that have appeared in the log, with the current one last.
     lives: BTreeMap<NodeId, Vec<BootCount>>,
     sessions: BTreeMap<u64, Session>,
-    /// Sessions that there have been.
+    /// The number of sessions opened so far.
     opened: u64,
-    /// By the bytes of the command: clients send none twice, but to repeat it.
+    /// Results by command hash. Native clients send the same bytes twice only as a retry.
     outcomes: BTreeMap<u128, Vec<Outcome>>,
-    /// How often clients of the etcd door have sent a write: they cannot tell one from another.
+    /// How often etcd clients have sent each write. Their writes are not unique.
     pub sent: BTreeMap<u128, u64>,
-    /// When each lease was granted, and last renewed: 0, if never.
+    /// When each lease was granted and last renewed. The second time is 0 before the first renewal.
     leases: BTreeMap<u64, (Nanos, Nanos)>,
-    /// How often each was renewed, also one that is over.
+    /// The number of renewals of each lease, including ended leases.
     renewals: BTreeMap<u64, u64>,
-    /// When the last epoch began, by the cluster's time.
+    /// When the last epoch began, in cluster time.
     reign: Nanos,
-    /// Leases and sessions that ran out; batches with more than a turn's work.
+    /// The number of expired leases and sessions.
     pub expired: u64,
 }
 
@@ -79,7 +79,7 @@ impl Judge {
         }
     }
 
-    /// A node begins to apply this batch.
+    /// Applies a batch to the models, unless another node has already supplied it.
     pub fn hear(&mut self, batch: &Batch) -> Verdict {
         let head = batch.head();
         if head.index < self.next {
@@ -108,7 +108,8 @@ impl Judge {
         Ok(())
     }
 
-    /// Each origin counts without a gap, and a later life of its node ends it.
+    /// Whether the command is applied. Its sequence number must be its origin's next, and no later boot of its node may have
+    /// written.
     fn admits(&mut self, command: &Command<'_>) -> bool {
         let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
         if origin == Origin::default() {
@@ -165,7 +166,7 @@ impl Judge {
                 let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
                 let (granted, renewed) = self.leases.get(&lease).copied().unwrap_or_default();
                 if seen.is_some_and(|seen| seen != renewed.0) {
-                    return Ok(()); // It was renewed while this was on its way.
+                    return Ok(()); // The lease was renewed after the expiry was proposed.
                 }
                 self.leases.remove(&lease);
                 self.model.end_lease(lease);
@@ -213,7 +214,7 @@ impl Judge {
         }
     }
 
-    /// 24: nothing runs out before its time, since it began and since its leader did, by the cluster's own time.
+    /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the epoch, in cluster time.
     fn judge_end(&mut self, what: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Verdict {
         self.expired += 1;
         let span = now.since(since.max(self.reign));
@@ -236,7 +237,7 @@ impl Judge {
             }
         }
         if command.envelope.refused > 0 {
-            return Ok(()); // For want of disk space: it changes nothing, and its session has had its answer.
+            return Ok(()); // Rejected for lack of disk space. Only the session records the request.
         }
         let (payload, write) = written(command).ok_or("a write in the log that does not parse")?;
         let mut outs = Vec::with_capacity(write.ops.len());
@@ -249,7 +250,7 @@ impl Judge {
             }
             outs.push((out, self.model.revision));
         }
-        // A leader compacts on its own, and the etcd door writes for who wants a lock: two may ask for the same.
+        // The leader's compactions and the etcd door's lock writes come from the server, and may be identical.
         if command.envelope.origin == Origin::default()
             || command.payload.windows(5).any(|part| part == b"lock/")
         {
@@ -263,7 +264,7 @@ impl Judge {
         }
     }
 
-    /// What clients of the etcd door have asked for is in the log.
+    /// Whether the log contains the write with this hash.
     pub fn has_carried_out(&self, payload: u128) -> bool {
         self.outcomes.contains_key(&payload)
     }
@@ -273,7 +274,7 @@ impl Judge {
         self.outcomes.get(&payload).is_some_and(|outcomes| outcomes.iter().any(is_refusal))
     }
 
-    /// 29: whoever is told to have a lock is the oldest of those who wanted it and still do.
+    /// Invariant 29: a lock is granted to the oldest remaining waiter.
     pub fn judge_lock(&self, key: &[u8], revision: u64) -> Verdict {
         let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |at| at + 1)];
         let end = [&name[..name.len() - 1], b"0"].concat();
@@ -288,7 +289,7 @@ impl Judge {
         }
     }
 
-    /// A write of theirs was answered: one of those that are alike has come to this.
+    /// Checks the response to an etcd write. It must match the result of one of the identical writes in the log.
     pub fn judge_response(&self, payload: u128, revision: u64, heard: &Out) -> Verdict {
         let outcomes = self.outcomes.get(&payload).map_or(&[][..], Vec::as_slice);
         if outcomes.iter().any(|outcome| *outcome.outs == [(heard.clone(), revision)]) {
@@ -303,7 +304,7 @@ impl Judge {
         ))
     }
 
-    /// A write was answered. Which revision the client has been shown; `None`: its session is over.
+    /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
     pub fn judge_write(
         &self,
         payload: u128,
@@ -324,7 +325,7 @@ impl Judge {
         for (at, (op, (out, revision))) in outcome.write.ops.iter().zip(&outcome.outs).enumerate() {
             let reply = reply().ok_or("11: fewer replies than operations")?;
             match reply.status {
-                // It was carried out, and asked for again when its session was over.
+                // The write was applied, but its retry arrived after the session had ended.
                 Status::SessionGone if resent && self.is_over(session) => return Ok(None),
                 Status::ResultLost if resent && outcome.size() > core::RESULT_MAX => return Ok(Some(0)),
                 _ => {}
@@ -351,7 +352,7 @@ impl Judge {
         (1..=self.opened).contains(&session)
     }
 
-    /// A query was answered. Which revision was shown, and where a range goes on that was cut.
+    /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
     pub fn judge_read(&self, query: &Query, body: &[u8]) -> Verdict<(u64, Option<Vec<u8>>)> {
         let reply = Reply::take(&mut &body[..]).ok_or("an answer that is none")?;
         let revision = reply.revision;
@@ -394,7 +395,7 @@ impl Judge {
                     false => wrong(format!("a lease has {} keys that are not its own", records.len())),
                 }
             }
-            // Whoever asks has been told that it was granted.
+            // Clients query only leases whose grant was answered, so a missing lease must have ended.
             (Query::Lease { lease, .. }, Status::LeaseNotFound) if !self.model.leases.contains_key(lease) => {
                 Ok((revision, None))
             }
@@ -404,7 +405,7 @@ impl Judge {
     }
 }
 
-/// What a command of the log writes, and the hash of what its client sent: of a guarded put, the transaction.
+/// Decodes a write from the log, with the hash of the bytes that its client sent. A guarded put was sent as a transaction.
 fn written(command: &Command<'_>) -> Option<(u128, Write)> {
     if command.envelope.kind == ops::UPDATE {
         let write = Write { ops: vec![Guarded::open(command.payload)?.to_op()] };
@@ -419,7 +420,7 @@ fn goes_down(want: &Range) -> bool {
 }
 
 impl Session {
-    /// Whether this request is carried out: it is new, and not one that the window has left behind.
+    /// Records the request and returns true if it is new and not older than the window.
     fn takes(&mut self, request: u64) -> bool {
         let last = self.places.get(&(request % self.window)).copied().unwrap_or(0);
         let takes = request > last && request + self.window > self.high;
@@ -432,7 +433,7 @@ impl Session {
 }
 
 impl Outcome {
-    /// Bytes of its reply.
+    /// The size of the reply in bytes.
     fn size(&self) -> usize {
         self.outs.iter().map(|(out, _)| size(out)).sum()
     }
@@ -451,7 +452,7 @@ fn size(out: &Out) -> usize {
     }
 }
 
-/// Not more than a line's worth.
+/// Formats a value with `Debug`, truncated to 300 characters.
 pub fn short(what: &impl std::fmt::Debug) -> String {
     let mut text = format!("{what:?}");
     if let Some((at, _)) = text.char_indices().nth(300) {

@@ -1,5 +1,4 @@
-//! A client of the ZooKeeper door: one session over changing connections, its watches set anew on each, requests answered in
-//! their order. It holds each answer and event against the log.
+//! The ZooKeeper workload of `--realms`. It sends all kinds of requests and checks each response and event against the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,13 +17,13 @@ use super::judge::{Verdict, short};
 use super::{Line, Talks};
 use crate::net::{address, caller};
 
-/// What some show of themselves, and the id that it makes.
+/// The credentials that some clients use, and the resulting digest id.
 const SECRET: &[u8] = b"user:password";
 const ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
-/// Nodes that a client remembers.
+/// The most znodes that a client remembers.
 const KNOWN_MAX: usize = 300;
 
-/// `floor`: what anybody had been shown before it was asked.
+/// A pending request. `floor` is a zxid seen before it was sent, below which the response must not fall.
 enum Asked {
     Write {
         kind: u8,
@@ -38,19 +37,19 @@ enum Asked {
         floor: u64,
     },
     Lasting(Vec<u8>, bool),
-    /// Its watches, on a new connection; what it had been shown then.
+    /// Restores the watches on a new connection. Holds the last zxid seen before.
     Watches(u64),
     Other,
 }
 
-/// A watch is one of its connection, its path and its kind; some stay.
+/// Identifies a watch by its kind, whether it is persistent, and its path.
 type Watch = (Watched, bool, Vec<u8>);
 
 #[derive(Clone, Copy)]
 struct Since {
-    /// The next of the model's events for it.
+    /// The index of the watch's next event in the model.
     at: usize,
-    /// There was no such node.
+    /// The znode did not exist when the watch was set.
     missing: bool,
 }
 
@@ -66,7 +65,7 @@ pub struct Keeper {
     asked: VecDeque<(i32, Asked)>,
     next: i32,
     watches: BTreeMap<Watch, Since>,
-    /// Events for what its watches have missed.
+    /// Events received for changes that happened while the client was disconnected.
     missed: Vec<(u8, Vec<u8>)>,
     known: Vec<Known>,
     spoke: Nanos,
@@ -116,7 +115,7 @@ impl Keeper {
         self.spoke = now;
     }
 
-    /// The next connection is a new client's.
+    /// Abandons the session. The next connection opens a new one.
     fn forget(&mut self) {
         (self.session, self.shown) = (0, 0);
         self.watches.clear();
@@ -141,7 +140,7 @@ impl Keeper {
                 let asked = Asked::Read { code, record: record.clone(), watch, floor: self.shown };
                 self.ask(now, out, code, &record, asked);
             }
-            // What else is under way would leave open which changes came before it.
+            // With other requests pending, it would be unclear which changes precede the watch.
             Chore::Lasting(path, below) if self.asked.is_empty() && self.watches.len() < 20 => {
                 let mut record = Vec::new();
                 record.put_bytes(&path);
@@ -161,7 +160,7 @@ impl Keeper {
         }
     }
 
-    /// What comes next is not to be sent before this is answered.
+    /// Whether a pending request must be answered before the client sends another.
     fn is_busy(&self) -> bool {
         let last = |asked: &Asked| {
             matches!(asked, Asked::Lasting(..) | Asked::Write { kind: kind::CLOSE_SESSION, .. })
@@ -169,7 +168,7 @@ impl Keeper {
         self.asked.iter().any(|(_, asked)| last(asked))
     }
 
-    /// Its watches, all of which its server has to set anew.
+    /// Encodes a `SetWatches2` record with all of the client's watches.
     fn watches_record(&self) -> Vec<u8> {
         let mut record = Vec::new();
         record.put_i64(self.shown as i64);
@@ -342,12 +341,12 @@ impl Keeper {
         }
     }
 
-    /// 26: each event is the next one of a watch.
+    /// Invariant 26: each event is the next expected event of some watch.
     fn on_event(&mut self, zxid: u64, what: u8, path: &[u8], tree: &Model) -> Verdict {
         let (ids, mut expected) = (&self.ids, false);
         self.watches.retain(|(on, lasts, at_path), since| {
             let events = tree.events(*on, at_path).get(since.at..).unwrap_or_default();
-            // Of what it may not read it is not told, and the watch is spent.
+            // An event that the client may not read is not delivered, but still consumes a one-time watch.
             let hidden =
                 events.iter().take_while(|event| event.zxid <= zxid && !event.may_see(ids.ids())).count();
             since.at += hidden;
@@ -369,7 +368,7 @@ impl Keeper {
         }
     }
 
-    /// 26: an answer shows no change that a watch has not been told of.
+    /// Invariant 26: a response never shows a change before that change's watch event.
     fn settle(&mut self, zxid: u64, tree: &Model) -> Verdict {
         let (ids, mut untold) = (&self.ids, None);
         self.watches.retain(|(on, lasts, path), since| {
@@ -386,9 +385,10 @@ impl Keeper {
         untold.map_or(Ok(()), Err)
     }
 
-    /// 26: on a new connection its watches are told what they have missed, and go on from here.
+    /// Invariant 26: after a reconnect, one-time watches fire for the changes that they missed. The remaining watches continue
+    /// from `zxid`.
     fn on_watches(&mut self, shown: u64, zxid: u64, tree: &Model) -> Verdict {
-        // In the order in which they were listed.
+        // Events arrive in the order in which the request listed the watches.
         let once = SETS[..3].iter().flat_map(|of| self.set(of));
         let told = once.map(|(watch, since)| {
             (tree.missed(watch.0, since.missing, &watch.2, shown, zxid, self.ids.ids()), watch.clone())
@@ -414,7 +414,7 @@ impl Keeper {
     }
 }
 
-/// The lists of watches in the order in which they are set anew: what is watched, whether it stays, whether there was no node.
+/// The lists of a `SetWatches2` record, in order, as (kind, persistent, znode was missing).
 const SETS: [(Watched, bool, bool); 5] = [
     (Watched::Data, false, false),
     (Watched::Data, false, true),
@@ -432,7 +432,7 @@ impl Talks for Keeper {
         !self.asked.is_empty() || !self.line.open && !self.watches.is_empty()
     }
 
-    /// Libraries send all that a server must know right behind the greeting.
+    /// Like a real client library, sends credentials and watches right after the handshake request.
     fn connect(&mut self, now: Nanos, _: &mut Common) -> Vec<u8> {
         let mut out = Vec::new();
         (self.line.open, self.line.is_off, self.line.waits_since) = (false, false, now);
@@ -459,7 +459,7 @@ impl Talks for Keeper {
         out
     }
 
-    /// Some are gone with their connection, and another comes: their sessions run out, with all that they held.
+    /// Sometimes abandons the session, so that it expires with its ephemeral znodes.
     fn disconnected(&mut self, _: &mut Common) {
         (self.line.open, self.line.is_off) = (false, true);
         self.inbox.clear();

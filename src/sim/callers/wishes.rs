@@ -1,38 +1,37 @@
-//! What clients of the native door want in one world: few keys that all fight for, and folders of many that come and go
-//! at once.
+//! Generates random native requests. Clients compete for a few hot keys, and fill and delete large folders in single requests.
 
 use quorate_base::Rng;
 use quorate_realms::kv::model::draw::Draw;
 use quorate_realms::kv::ops::{Delete, Grant, History, Op, Put, Query, Range, Write, flag};
 
-/// What is the same for all clients of a world.
+/// Workload parameters shared by all clients of a world.
 #[derive(Clone, Debug)]
 pub struct Taste {
-    /// Puts in one request at most, where folders are filled; 0: there are none.
+    /// The most puts in one request that fills a folder. 0 disables folders.
     pub bulk: u64,
-    /// Bytes that a command may have.
+    /// The maximum size of a command in bytes.
     pub largest: usize,
-    /// Chance that a value is as large as may be.
+    /// The probability of a maximum-size value.
     pub huge: f64,
     /// Chance that writes belong to a session of exactly-once requests.
     pub exact: f64,
-    /// Requests under way of one client.
+    /// The most pending requests per client.
     pub depth: usize,
 }
 
-/// What one client knows.
+/// The request generator of one client.
 pub struct Known<'a> {
     pub rng: &'a mut Rng,
     pub taste: &'a Taste,
     pub compacted: u64,
     pub revision: u64,
-    /// Leases that were granted to it.
+    /// The leases granted to this client.
     pub leases: &'a [u64],
 }
 
 pub enum Wish {
     Write(Write),
-    /// True: linearizable.
+    /// The flag makes the read linearizable.
     Read(Query, bool),
     Watch(History),
     Unwatch,
@@ -40,7 +39,7 @@ pub enum Wish {
     Ping,
 }
 
-/// Behind the few keys.
+/// A key that sorts after all hot keys.
 pub const TOP: &[u8] = b"m";
 const FOLDERS: u64 = 4;
 
@@ -62,7 +61,7 @@ impl Known<'_> {
         }
     }
 
-    /// `fresh`: a number that nobody has used.
+    /// Draws a request. `fresh` must be unique in the run.
     pub fn wish(&mut self, fresh: u64) -> Wish {
         let bulk = if self.taste.bulk > 0 { 1 } else { 0 };
         match self.rng.below(100) {
@@ -124,7 +123,7 @@ impl Known<'_> {
         }
     }
 
-    /// Many keys at once, some of a lease.
+    /// Puts many keys in one request, sometimes with a lease.
     fn fill(&mut self) -> Write {
         let (folder, _) = folder(self.rng.below(FOLDERS));
         let count = self.rng.between(1, self.taste.bulk);

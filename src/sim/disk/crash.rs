@@ -1,4 +1,4 @@
-//! What becomes of the requests under way when a process or its machine ends.
+//! Decides the outcome of the disk operations in flight when a process dies or its machine loses power.
 
 use quorate_base::ports::File;
 use quorate_base::{Block, Nanos, PAGE};
@@ -6,8 +6,8 @@ use quorate_base::{Block, Nanos, PAGE};
 use super::{SECTOR, VirtualDisk, Work};
 
 impl VirtualDisk {
-    /// The machine loses power, or (`power` false) only the process dies and the kernel finishes what it has.
-    /// Nothing of this life completes any more.
+    /// Simulates a power loss or, without `power`, the death of the process alone, after which the kernel may still finish its
+    /// writes. No pending operation reports completion.
     pub fn crash(&mut self, power: bool) {
         self.outbox.clear();
         self.crashed = false;
@@ -18,7 +18,7 @@ impl VirtualDisk {
                 self.land_at_crash(file, offset, &block);
             }
         }
-        // Operations under way have no order among themselves.
+        // Operations in flight take effect in any order.
         let mut flying: Vec<_> =
             std::mem::take(&mut self.flying).into_values().map(|(_, work)| work).collect();
         while !flying.is_empty() {
@@ -28,7 +28,7 @@ impl VirtualDisk {
                     if power {
                         self.land_at_crash(file, offset, &block);
                     } else if self.rng.chance(0.3) {
-                        // A patience of the slowest worlds at most: half of them land after the next start.
+                        // The delay is up to about one election timeout, so half of these writes land after the restart.
                         let due = self.now.plus(Nanos(self.rng.below(500_000_000)));
                         self.misdeeds.late += 1;
                         self.late.push((due, file, offset, block));
@@ -37,7 +37,7 @@ impl VirtualDisk {
                     }
                 }
                 Work::Create { file, len } => {
-                    // The name appears only when the file is whole: a driver renames it into place.
+                    // The file appears complete or not at all, because the driver renames it into place.
                     if self.rng.chance(0.5) {
                         self.platter.entry(file).or_insert_with(|| vec![0; len as usize]);
                     }
@@ -47,7 +47,7 @@ impl VirtualDisk {
                         self.take_away(file);
                     }
                 }
-                // A cut piece by piece, or not begun.
+                // The truncation may be complete, partial or not started.
                 Work::End { file, len } => {
                     if let Some(image) = self.platter.get_mut(&file) {
                         let surplus = (image.len() as u64).saturating_sub(len) / PAGE as u64;
@@ -59,7 +59,7 @@ impl VirtualDisk {
         }
     }
 
-    /// What a dead process had under way lands, as far as its time has come by then.
+    /// Lands the writes of dead processes that are due by `until`.
     pub(super) fn land_late(&mut self, until: Nanos) {
         for (_, file, offset, block) in self.late.extract_if(.., |late| late.0 <= until).collect::<Vec<_>>() {
             self.land(file, offset, block.padded(), |_| true);

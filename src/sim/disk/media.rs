@@ -1,4 +1,4 @@
-//! The same disk before a loop runs: recovery waits for each call, and the machine may die in the midst of a write.
+//! The virtual disk's blocking interface, which recovery uses. The machine may die during a write.
 
 use quorate_base::ports::{DiskFault, File, Media};
 use quorate_base::{Block, Nanos, PAGE};
@@ -6,7 +6,7 @@ use quorate_base::{Block, Nanos, PAGE};
 use super::{VirtualDisk, fault};
 
 impl Media for VirtualDisk {
-    /// Whoever waits for them takes no time here: it is as if the node had started later.
+    /// Lands the previous process's writes without advancing time, as if the node had started later.
     fn settle(&mut self) -> Result<(), DiskFault> {
         self.land_late(Nanos::MAX);
         Ok(())

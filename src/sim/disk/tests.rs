@@ -117,7 +117,7 @@ fn a_batch_on_a_page_that_cannot_be_read_is_told_by_nobody() {
     let batch = builder.seal(ClusterId(1), Epoch(1), Index(1), Chain::default(), 0, 1, Nanos(2));
     Media::write(&mut disk, File::Segment(0), 3 * PAGE as u64, batch.block()).unwrap();
     assert!(disk.tells(Index(1), None) && !disk.tells(Index(2), None));
-    disk.spoil(File::Segment(0), 4); // Its second page.
+    disk.spoil(File::Segment(0), 4); // The batch's second page.
     assert!(!disk.tells(Index(1), None));
     Media::write(&mut disk, File::Segment(0), 3 * PAGE as u64, batch.block()).unwrap();
     assert!(disk.tells(Index(1), None));

@@ -1,28 +1,28 @@
-//! Which machine is whose, and where it is found.
+//! The machine ids and network addresses of nodes, clients and strangers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use quorate_base::NodeId;
 
-/// The machine of a client, which is no node.
+/// The machine of guest number `at`.
 pub fn guest(at: usize) -> NodeId {
     NodeId(GUESTS + at as u8)
 }
 
-/// Which client a machine is, if it is one's.
+/// The inverse of `guest`.
 pub fn as_guest(node: NodeId) -> Option<usize> {
     node.0.checked_sub(GUESTS).map(usize::from)
 }
 
 const GUESTS: u8 = 200;
 
-/// The machine of a client of the native door; from `KEEPERS` on of one that comes by the ZooKeeper door, from `ETCDS` on by
-/// the etcd door, from `CONSULS` on by the Consul door.
+/// The machine of caller number `at`. Native clients come first. ZooKeeper clients start at `KEEPERS`, etcd clients at `ETCDS`,
+/// and Consul clients at `CONSULS`.
 pub fn caller(at: usize) -> NodeId {
     NodeId(CALLERS + at as u8)
 }
 
-/// Which of those a machine is, if it is one's.
+/// The inverse of `caller`.
 pub fn as_caller(node: NodeId) -> Option<usize> {
     node.0.checked_sub(CALLERS).filter(|_| node.0 < GUESTS).map(usize::from)
 }
@@ -32,12 +32,12 @@ pub const KEEPERS: usize = 8;
 pub const ETCDS: usize = 16;
 pub const CONSULS: usize = 24;
 
-/// The machine of somebody who is neither.
+/// The machine of stranger number `at`.
 pub fn stranger(at: usize) -> NodeId {
     NodeId(STRANGERS + at as u8)
 }
 
-/// Which of those a machine is, if it is one's.
+/// The inverse of `stranger`.
 pub fn as_stranger(node: NodeId) -> Option<usize> {
     node.0.checked_sub(STRANGERS).filter(|_| node.0 < CALLERS).map(usize::from)
 }

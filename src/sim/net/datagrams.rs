@@ -1,4 +1,4 @@
-//! Datagrams between machines: each is on its own, so it may be lost, come twice, or come before an earlier one.
+//! Datagrams between machines. Each may be lost, duplicated or reordered.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use quorate_base::ports::{Datagrams, Listener};
 
 use crate::net::{NetNews, NetWork, VirtualNet, address, node_at};
 
-/// Those on their way, by their numbers.
+/// The datagrams in flight, by number.
 #[derive(Default)]
 pub struct Flying(BTreeMap<u64, Datagram>);
 
@@ -19,7 +19,7 @@ struct Datagram {
 }
 
 impl VirtualNet {
-    /// Each goes to the listener of the same name at its address.
+    /// Sends each datagram to listener `at` on its destination machine.
     pub(super) fn scatter(&mut self, from: NodeId, at: Listener, all: &Datagrams) {
         for (to, bytes) in all.iter() {
             let Some(to) = node_at(to.remote) else { continue };

@@ -1,8 +1,8 @@
-//! The network alone, without nodes.
+//! Tests of the virtual network, without nodes.
 
 use super::*;
 
-/// Runs the network alone until nothing is left to happen, or a time.
+/// Handles all network events that are due by `until`.
 fn run(net: &mut VirtualNet, until: Nanos) -> Vec<(NodeId, NetNews)> {
     let mut news = Vec::new();
     loop {
@@ -118,15 +118,14 @@ fn a_paused_end_gets_nothing_until_it_resumes() {
     assert_eq!(bytes_of(&run(&mut net, Nanos::MAX)), [7]);
 }
 
-/// Found by sessions: a server that had not heard of a reset yet sent on, and its client took the second reply for the
-/// first.
+/// Regression: bytes sent after a reset were still delivered, so a client mistook the second response for the first.
 #[test]
 fn nothing_comes_behind_a_loss() {
     for seed in 0..50 {
         let (mut net, a, _) = two(seed);
         net.of(NodeId(1)).send(a, vec![1]);
         let soon = net.now.plus(Nanos(2_001));
-        let mut news = run(&mut net, soon); // The buffer is back.
+        let mut news = run(&mut net, soon); // The first send has completed.
         net.reset(NodeId(1), NodeId(2));
         net.of(NodeId(1)).send(a, vec![2]);
         news.extend(run(&mut net, Nanos::MAX));

@@ -1,4 +1,4 @@
-//! Elections from outside: who promised, who voted for whom, who leads by whose promises.
+//! The invariants of elections: promises, votes and leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,19 @@ use crate::disk::VirtualDisk;
 use crate::notes::Notes;
 use crate::oracles::Oracles;
 
-/// What is remembered of all elections so far.
+/// The record of all elections so far.
 #[derive(Default)]
 pub struct Ballots {
     pub leaders: BTreeMap<Epoch, NodeId>,
-    /// What the logs of those who stood were like when they stood: until the election is over they stay so.
+    /// Each candidate's last log entry when it began to campaign. The entry does not change during the election.
     stood: BTreeMap<(Epoch, NodeId), LastEntry>,
-    /// Incarnations that some configuration has named, and founders that none has named yet.
+    /// The incarnations that some configuration has named. `open` has the members whose incarnation is not named yet.
     named: BTreeSet<MemberId>,
     open: BTreeSet<NodeId>,
 }
 
 impl Oracles {
-    /// 6: promises and lives never go back, whatever happens to the node.
+    /// Invariant 6: a node's promised epoch and boot count never decrease.
     pub(super) fn look_at_promise(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
         let me = replica.me();
         let view = self.views.entry(me).or_default();
@@ -38,7 +38,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// Whom the configurations of this log name.
+    /// Records the members that this log's configurations name.
     pub(super) fn look_at_names(&mut self, replica: &Replica) {
         let view = self.views.entry(replica.me()).or_default();
         let newest = Some((replica.log().config_at(), replica.log().configs().len()));
@@ -58,9 +58,9 @@ impl Oracles {
         self.ballots.open.retain(|id| !named.iter().any(|voice| voice.id == *id));
     }
 
-    /// 5: what a node says of its log in an election is what its log is. 6: one vote in an epoch, by a disk that a
-    /// configuration names. 4: a vote goes to nobody whose log falls short of what the voter's disk holds: so whoever
-    /// is elected holds all that a majority does.
+    /// Invariant 5: a candidate reports its log truthfully. Invariant 6: a node votes once per epoch, and only if a configuration
+    /// names its disk. Invariant 4: a node never votes for a candidate whose log is behind its own durable log. A leader
+    /// therefore holds every batch that a majority holds.
     pub(super) fn look_at_votes(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
         let (me, log, promised) = (replica.me(), replica.log(), replica.promised());
         if let Some((epoch, first, second)) = own.notes.voted_twice {
@@ -73,7 +73,7 @@ impl Oracles {
             return Err(format!("5: node {me} asks for votes with {said:?}, its log says {true_claim:?}"));
         }
         if self.views[&me].fresh {
-            // It stood, its disk does not know, and so nobody has heard of it.
+            // Forget candidacies that were not durable before the restart. No other node has seen them.
             self.ballots.stood.retain(|(epoch, id), _| *id != me || *epoch <= own.notes.promised);
         }
         if let Some(epoch) = replica.stands() {
@@ -86,8 +86,8 @@ impl Oracles {
         }
         let Some((epoch, to)) = vote else { return Ok(()) };
         let (named, open) = (&self.ballots.named, &self.ballots.open);
-        // A learner that nobody has heard yet: whichever disk it has, its vote counts for nobody before the log names
-        // that disk as a voter's (seed 2352).
+        // A learner whose incarnation is not named yet may vote. Its vote does not count until the log names its disk as a voter
+        // (seed 2352).
         let learns = |member: &Member| {
             member.id == me && member.role == Role::Learner && member.incarnation == Incarnation::OPEN
         };
@@ -110,14 +110,14 @@ impl Oracles {
         Ok(())
     }
 
-    /// 1: one leader per epoch, and only after a majority has promised it durably: those very disks that the
-    /// configuration names.
+    /// Invariant 1: each epoch has at most one leader, and a majority of the disks that the configuration names have durably
+    /// promised that epoch.
     pub(super) fn look_at_reign<'a>(
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
-        // Also of one that was elected and deposed within the same turn: its first batch may be decided later.
+        // Include a leader that was elected and deposed in one turn, because its first batch may be committed later.
         let (me, epoch) = (replica.me(), replica.counts.led);
         if epoch == Epoch(0) {
             return Ok(());
@@ -128,7 +128,7 @@ impl Oracles {
             }
             Some(_) => {}
             None => {
-                // The configuration in force when it stood: its first own batch changes nothing in it.
+                // This is still the configuration of the election. The leader's first batch does not change it.
                 let config = replica.config();
                 let promised = |m: &&Member| {
                     let notes = disk(m.id).and_then(|disk| disk.notes.of_member(m));
@@ -144,8 +144,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// 4, 7: a leader counts nobody further than what that one's disk holds of this very log, and nobody who has not
-    /// heard of its epoch: what was said to an earlier epoch counts for nothing.
+    /// Invariants 4 and 7: a leader counts a follower only for batches of its own log that are on the follower's disk, and only
+    /// after the follower has promised its epoch. Acknowledgements from earlier epochs do not count.
     pub(super) fn look_at_words<'a>(
         &mut self,
         replica: &Replica,
@@ -180,8 +180,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// 19: what was once durable here is claimed for good, unless a leader had it cut or the voters have another: damage is never taken for
-    /// absence, not even of a batch that was never decided.
+    /// Invariant 19: a node keeps reporting every batch that was once durable on it, unless a leader truncated it or the voters
+    /// settled on another. A damaged batch is never treated as absent, even if it was not committed.
     pub(super) fn look_at_claim(&mut self, replica: &Replica) -> Result<(), String> {
         let (me, log) = (replica.me(), replica.log());
         let view = self.views.get_mut(&me).expect("looked at before");

@@ -1,6 +1,5 @@
-//! A client as libraries make them: one session over changing connections, watches set anew on each, requests
-//! answered in their order. It believes nothing that it has not been promised. How its bytes travel is its world's
-//! affair.
+//! The ZooKeeper workload that tests sessions. It checks responses and events against ZooKeeper's guarantees to a client, without
+//! access to the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,36 +18,36 @@ pub(super) enum Ask {
     Create(String, bool),
     Set(String),
     Get(String, bool),
-    /// Of an ephemeral of its own, which is there as long as its session.
+    /// Reads one of the session's ephemeral znodes, which must exist.
     Own(String),
     Lasting(String),
     Ping,
     Watches,
-    /// Which change somebody had been told of when it was asked.
+    /// Holds the zxid of the last write that was acknowledged to any client before the sync.
     Sync(i64),
     Close,
 }
 
-/// A watch that stays: every change of its path is told.
+/// A persistent watch, which must report every change of its path.
 #[derive(Default)]
 struct Lasting {
-    /// The version in which the path was last seen.
+    /// The version at which the path was last read.
     seen: Option<i32>,
-    /// Events since, and the zxid of the last one.
+    /// The number of events since that read. `told` is the zxid of the last event.
     events: i32,
     told: i64,
 }
 
-/// A node that its session may have made, by a connection that broke before the answer.
+/// A create whose outcome is unknown, because the connection broke before the response.
 pub struct Doubt {
     pub path: String,
     pub until: Until,
 }
 
-/// It was made by then, or never.
+/// The point after which a create with an unknown outcome must no longer take effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// The next answer that its session gets elsewhere.
+    /// The session's next response on another connection.
     Answer,
     Zxid(i64),
     /// The end of this session.
@@ -67,15 +66,15 @@ pub struct Client {
     /// Requests without an answer, by their numbers.
     pub(super) pending: VecDeque<(i32, Ask)>,
     xid: i32,
-    /// Watches that have not fired, by path: the zxid of what was seen when they were set.
+    /// One-time watches that have not fired, by path, with the znode's mzxid when the watch was set.
     watches: BTreeMap<String, i64>,
     lasting: BTreeMap<String, Lasting>,
-    /// Which zxid each path was last seen at or written with, on this connection.
+    /// The mzxid at which each path was last read or written on this connection.
     seen: BTreeMap<String, i64>,
     own: Vec<String>,
     pub doubts: Vec<Doubt>,
     known: i64,
-    /// The last of its own changes that it was told of.
+    /// The zxid of this client's last acknowledged `SetData`.
     pub changed: i64,
     /// When it last sent, and when it last heard anything.
     pub spoke: Nanos,
@@ -111,7 +110,7 @@ impl Client {
         }
     }
 
-    /// It has no connection, or wants none of the one that it has.
+    /// Whether the client is disconnected or wants to disconnect.
     pub fn is_off(&self) -> bool {
         self.is_off
     }
@@ -120,32 +119,32 @@ impl Client {
         !self.pending.is_empty()
     }
 
-    /// Whoever says goodbye is not kept alive by it.
+    /// Whether a close request is pending. That request does not keep the session alive.
     pub fn leaves(&self) -> bool {
         self.pending.iter().any(|(_, ask)| *ask == Ask::Close)
     }
 
-    /// Watches that wait for a change, if it has heard all that it asked for.
+    /// The watches that have not fired. Empty unless the client is connected and has no pending requests.
     pub fn watched(&self) -> impl Iterator<Item = (&String, i64)> {
         let heard = self.open && self.pending.is_empty();
         self.watches.iter().filter(move |_| heard).map(|(path, zxid)| (path, *zxid))
     }
 
-    /// Ephemerals that must be there, if it has heard all that it asked for.
+    /// The ephemeral znodes that must exist. Empty unless the client is connected and has no pending requests.
     pub fn owns(&self) -> impl Iterator<Item = &String> {
         let heard = self.open && self.pending.is_empty();
         self.own.iter().filter(move |_| heard)
     }
 
-    /// What it has to say now: requests, as likely as it is eager, or that it is alive. `known`: the last change that
-    /// anybody has been told of.
+    /// Returns the bytes to send: new requests with probability `eager`, or else a ping if one is due. `known` is the zxid of the
+    /// last write acknowledged to any client.
     pub fn talk(&mut self, now: Nanos, eager: f64, known: i64) -> Vec<u8> {
         self.known = known;
         let mut out = Vec::new();
         let ping = Nanos::from_millis(self.timeout_ms as u64 / 3);
         if eager > 0.0 && self.pending.len() < 6 && self.rng.chance(eager) {
             self.ask_something(&mut out);
-            // Some say much at once. (Seed 1: a ping between two writes showed a zxid that the second reply did not.)
+            // Pipeline several requests. With seed 1, a ping between two writes showed a higher zxid than the second write.
             while self.pending.len() < 6 && self.rng.chance(0.4) {
                 self.ask_something(&mut out);
             }
@@ -159,7 +158,7 @@ impl Client {
         self.is_off = true;
         self.open = false;
         self.inbox.clear();
-        // What it does not know the fate of, it forgets: the next reads tell.
+        // Pending requests are not retried. Later reads show their outcome.
         for (_, ask) in self.pending.drain(..) {
             match ask {
                 Ask::Create(path, false) if path.starts_with("/p") => {
@@ -172,7 +171,7 @@ impl Client {
         self.seen.clear();
     }
 
-    /// Replies come in the order of the requests, so a later one shows what is newer: a write by at least one.
+    /// Checks that a path's mzxid never decreases from one response to the next, and that a write increases it.
     fn sees(&mut self, path: &str, mzxid: i64, is_write: bool) -> Verdict {
         match self.seen.insert(path.to_owned(), mzxid) {
             Some(before) if mzxid < before + i64::from(is_write) => {
@@ -186,7 +185,7 @@ impl Client {
         }
     }
 
-    /// A new connection's first bytes.
+    /// Returns the first bytes to send on a new connection.
     pub fn connect(&mut self, now: Nanos) -> Vec<u8> {
         (self.is_off, self.heard) = (false, now);
         let mut out = Vec::new();
@@ -199,7 +198,7 @@ impl Client {
             out.put_bytes(&password);
             out.put_bool(false);
         });
-        // Libraries send what waits right behind.
+        // Like a real client library, restore the watches right after the handshake request.
         if self.session != 0 && !(self.watches.is_empty() && self.lasting.is_empty()) {
             let mut record = Vec::new();
             record.put_i64(self.last_zxid);
@@ -207,7 +206,7 @@ impl Client {
             self.watches.keys().for_each(|path| record.put_bytes(path.as_bytes()));
             record.put_i32(0);
             record.put_i32(0);
-            // Of those that stay nobody tells what was missed.
+            // Persistent watches get no events for changes that they missed.
             self.lasting.values_mut().for_each(|watch| *watch = Lasting::default());
             let code = if self.lasting.is_empty() { op::SET_WATCHES } else { op::SET_WATCHES2 };
             if code == op::SET_WATCHES2 {
@@ -280,7 +279,8 @@ impl Client {
         self.pending.push_back((xid, ask));
     }
 
-    /// What came, and whether it was the last. `lives`: whether a session is alive at the log's end.
+    /// Handles received bytes. `closed` means that the server has closed the connection. `lives` returns whether a session is
+    /// alive at the end of the log.
     pub fn hear(
         &mut self,
         bytes: &[u8],
@@ -339,7 +339,7 @@ impl Client {
         Ok(true)
     }
 
-    /// The next connection is a new client's.
+    /// Abandons the session. The next connection opens a new one.
     fn forget(&mut self) {
         self.disconnected();
         let session = self.session;
@@ -440,7 +440,7 @@ impl Client {
         Ok(())
     }
 
-    /// A node as it is shown: whoever watches it has been told of what led there.
+    /// Checks that the watches on this path have reported all changes that the response shows.
     fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Verdict {
         let (at, mzxid) = (self.at, stat.mzxid);
         self.sees(&path, mzxid, false)?;

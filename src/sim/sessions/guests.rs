@@ -1,8 +1,8 @@
-//! ZooKeeper's clients in a cluster's world: machines of their own on its network, whose frames go to the edge stage
-//! that ships. They move, fall silent and come back while the nodes crash, stand still, lose each other and elect.
+//! Guests: ZooKeeper clients that test sessions against a full cluster (`--sessions`). Each has its own machine on the virtual
+//! network. They switch servers, go silent and return while the nodes suffer faults.
 //!
-//! In peace they play a scene that chance would hardly ever bring: nobody writes for a while, then the lead changes
-//! hands with a write under way, and back again, and some have fallen silent.
+//! After the storm they follow a script that random faults would rarely produce. Writes stop for a while. Then leadership moves,
+//! possibly with a write in flight, and moves back. Finally some clients go silent.
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
@@ -17,11 +17,11 @@ use crate::net::{NetNews, address, guest as machine};
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// How long a client waits for a connection: longer than the network takes to say that there is none. A server that dies as
-/// it accepts is never heard of again.
+/// The timeout for connecting, longer than the network's own. It is needed because a server that dies while accepting never
+/// responds.
 const PATIENCE: Nanos = Nanos(5_000_000_000);
 
-/// Where a client stands.
+/// The state of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Whereabouts {
     Out,
@@ -32,7 +32,7 @@ enum Whereabouts {
 struct Guest {
     client: Client,
     place: Whereabouts,
-    /// When its handshake set out.
+    /// When the client sent its handshake.
     greeted: Nanos,
     outbox: Vec<u8>,
     sending: bool,
@@ -41,17 +41,17 @@ struct Guest {
     silent_until: Nanos,
 }
 
-/// Where the scene of peace stands, and since when.
+/// The steps of the script that runs after the storm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scene {
     NotYet,
-    /// Nobody writes.
+    /// No client writes.
     Hush,
-    /// A write is on its way, and the leader dies at this moment.
+    /// Writes have resumed, and this leader crashes at this time.
     Doomed(NodeId, Nanos),
-    /// Another leads, or is about to.
+    /// Leadership is moving away from this node.
     Handed(NodeId),
-    /// The first one should lead again; some clients are silent for good.
+    /// Leadership returns to the first leader, and some clients go silent for good.
     Back,
     Over,
 }
@@ -66,7 +66,8 @@ pub struct Guests {
 }
 
 impl Guests {
-    /// What a world with guests has of a swarm: always a majority to be cut off from, and an end in peace.
+    /// Draws a swarm with several voters, so that a node can be partitioned from a majority. It has no `Fault::Members` and no
+    /// epilogue.
     pub fn swarm(rng: &mut Rng) -> Swarm {
         loop {
             let mut swarm = Swarm::draw(rng);
@@ -100,18 +101,18 @@ impl Guests {
         self.list.len()
     }
 
-    /// Nobody is to write anything.
+    /// Whether the script currently forbids writes.
     fn is_hushed(&self) -> bool {
         matches!(self.scene, Scene::Hush | Scene::Back | Scene::Over)
     }
 
-    /// Why it is too early to end.
+    /// Describes why the run cannot end yet.
     fn unrest(&self) -> Option<String> {
         let busy = self.list.iter().find(|guest| guest.client.open && guest.client.waits());
         busy.map(|guest| format!("guest {} waits for an answer", guest.client.at))
     }
 
-    /// What clients hold against the state that all have at the end.
+    /// Checks the clients' watches, ephemeral znodes and unanswered creates against a node's final state.
     fn judge(&self, machine: &Machine) -> Result<(), String> {
         let Some(process) = &machine.process else { return Ok(()) };
         let tree = process.core.apply.machine().tree();
@@ -158,7 +159,7 @@ impl World {
         self.guests.as_ref()?.unrest()
     }
 
-    /// A client's time to act.
+    /// Runs one step of a client.
     pub(crate) fn step_guest(&mut self, at: usize) {
         let Some(mut guests) = self.guests.take() else { return };
         let doors = self.doors();
@@ -168,7 +169,8 @@ impl World {
         let timeout = guests.timeout;
         let known = guests.list.iter().map(|guest| guest.client.changed).max().unwrap_or(0);
         let guest = &mut guests.list[at];
-        // Some only say that they live: who has a write under way hears nothing from a server that is cut off, pings included.
+        // Every third client only pings. A pending write would block all responses and so hide a partitioned server that answers
+        // pings.
         let eager = if calm || at.is_multiple_of(3) { 0.0 } else { 0.4 };
         let idle = calm && guest.client.open && !guest.client.waits();
         let rng = &mut guest.client.rng;
@@ -191,7 +193,7 @@ impl World {
                 self.leave(guest);
             }
             Whereabouts::In(_) if guest.client.open && self.phase == Phase::Storm && rng.chance(0.004) => {
-                // Some come back at once, some late, some hold their connection and say nothing.
+                // The client reconnects at once, reconnects late, or keeps its connection and goes silent.
                 let ms = rng.below(timeout.as_millis() * 2);
                 guest.silent_until = if rng.chance(0.3) { now.plus(Nanos::from_millis(ms)) } else { now };
                 if rng.chance(0.8) {
@@ -237,7 +239,7 @@ impl World {
         guest.client.disconnected();
     }
 
-    /// News of the network for a client.
+    /// Delivers a network event to a client.
     pub(crate) fn tell_guest(&mut self, at: usize, news: NetNews) {
         let Some(mut guests) = self.guests.take() else { return };
         let now = self.now;
@@ -289,7 +291,7 @@ impl World {
         self.guests = Some(guests);
     }
 
-    /// A node takes in bytes of a client, by the connection that this one speaks over, or by an older one.
+    /// Records that a node has received bytes from a client. `current` is false if the client has already closed that connection.
     pub(crate) fn overhear(&mut self, node: NodeId, from: usize, current: bool) {
         let Some(guests) = &mut self.guests else { return };
         let client = &guests.list[from].client;
@@ -297,7 +299,7 @@ impl World {
         guests.roll.heard(client.session, open, node, self.now, &self.machines, &self.net);
     }
 
-    /// After a turn of a node in which its edge sent something, or nothing.
+    /// Checks the session invariants after a node's turn. `spoke` means that its edge sent bytes in that turn.
     pub(crate) fn judge_sessions(&mut self, node: NodeId, spoke: bool) {
         let Some(guests) = &mut self.guests else { return };
         let machine = &self.machines[usize::from(node.0) - 1];
@@ -333,14 +335,14 @@ impl World {
         self.tally.sessions_expired = guests.roll.expired;
     }
 
-    /// The scene of peace goes on. True: it is over. `served`: peace has begun to show.
+    /// Advances the script and returns true when it has finished. `served` means that the cluster has recovered from the storm.
     pub(crate) fn play_scene(&mut self, served: bool) -> bool {
         let Some(guests) = &self.guests else { return served };
         let (now, timeout, scene) = (self.now, guests.timeout, guests.scene);
         let spent = now.since(guests.since);
         let next = match (scene, self.leader()) {
             (Scene::NotYet, Some(_)) if served => Scene::Hush,
-            // So long that what nobody has heard of since would be over, had nobody led since.
+            // Wait long enough that a new leader would expire the sessions if it counted from the last write.
             (Scene::Hush, Some(leader)) if spent > Nanos(timeout.0 * 2) => {
                 if self.dice.chance(0.5) {
                     Scene::Doomed(leader, now.plus(Nanos(1_000 * self.dice.between(500, 60_000))))
@@ -357,7 +359,7 @@ impl World {
                 self.ask(leader, Ask::Transfer(Some(first)));
                 Scene::Back
             }
-            // It may lead on, or again.
+            // The first leader may have kept or regained the leadership.
             (Scene::Handed(_), Some(_)) if spent > timeout => Scene::Back,
             (Scene::Back, Some(_)) if spent > Nanos(timeout.0 * 2).plus(Nanos::from_millis(1_500)) => {
                 Scene::Over
@@ -371,7 +373,7 @@ impl World {
         let guests = self.guests.as_mut().expect("seen above");
         (guests.scene, guests.since) = (next, now);
         if next == Scene::Back {
-            // They hold their connections and say nothing any more.
+            // Two clients keep their connections open but stop sending.
             guests.list.iter_mut().take(2).for_each(|guest| guest.silent_until = Nanos::MAX);
         }
         false

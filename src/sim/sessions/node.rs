@@ -1,4 +1,4 @@
-//! A node of this world: an edge with the ZooKeeper door, and a state that follows the log.
+//! A node over the ideal log: an edge with the ZooKeeper door, and a state machine.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ const NOTICE: Nanos = Nanos(3_000_000);
 pub struct Node {
     rig: Rig,
     pub machine: Machine,
-    /// Entries of the log that it has applied.
+    /// The number of log entries applied.
     pub applied: usize,
     pub cut: bool,
     cut_at: Nanos,
@@ -66,7 +66,7 @@ impl Node {
         }
     }
 
-    /// It has had the time to notice.
+    /// Whether the node is partitioned and has had time to notice.
     pub fn is_surely_cut(&self, now: Nanos) -> bool {
         self.cut && self.asleep_until <= now && now.since(self.cut_at.max(self.asleep_until)) > NOTICE
     }
@@ -86,7 +86,7 @@ impl Node {
         slot
     }
 
-    /// False: the node does not take them now.
+    /// Delivers a client's bytes. Returns false if the node is paused or has closed the connection.
     pub fn bytes(&mut self, slot: u32, bytes: &[u8], now: Nanos) -> bool {
         if self.asleep_until > now || self.rig.net.closed.contains(&slot) {
             return false;
@@ -96,7 +96,7 @@ impl Node {
         true
     }
 
-    /// The client's end breaks.
+    /// Breaks a connection from the client's side.
     pub fn end(&mut self, slot: u32) {
         if !self.rig.net.closed.contains(&slot) {
             self.rig.end(slot, Ended::Broken);
@@ -116,7 +116,7 @@ impl Node {
         }
     }
 
-    /// What has been sent to a client, and whether that was the last.
+    /// Returns the bytes sent to a client, and whether the node has closed the connection.
     pub fn take(&mut self, slot: u32) -> (Vec<u8>, bool) {
         (self.rig.deliver(slot), self.rig.net.closed.contains(&slot))
     }
@@ -157,7 +157,7 @@ impl Node {
         }
     }
 
-    /// Takes over the state at the log's end.
+    /// Installs a snapshot of the state at the end of the log.
     pub fn jump(&mut self, judge: &mut Machine, end: usize, flaw: Flaw) {
         if !self.has_room() {
             return;
@@ -185,7 +185,7 @@ impl Node {
         }
     }
 
-    /// Local reads now; linearizable ones when the log as it was when they were asked is applied.
+    /// Answers local reads at once. A linearizable read waits until the node has applied the log as it was when the read arrived.
     pub fn answer(&mut self, reaches: bool, end: usize) {
         if !self.has_room() {
             return;

@@ -1,5 +1,5 @@
-//! What must be true of sessions in a cluster, read off its nodes from outside (22 to 25): the roll of those that are
-//! alive, who was heard of and when, and who was cut off since when.
+//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions are alive, when servers
+//! received their heartbeats, and which nodes are partitioned.
 
 use std::collections::BTreeMap;
 
@@ -10,54 +10,54 @@ use crate::machine::Machine;
 use crate::net::VirtualNet;
 use crate::oracles::Oracles;
 
-/// How late a session may end in peace: a round of touches, the leader's turn, the log.
+/// The tolerated delay of an expiry without faults. It covers a round of heartbeats and a commit.
 const LATE: Nanos = Nanos(1_000_000_000);
-/// What a decision takes to be seen, where nothing is wrong.
+/// The time within which a proposal is applied if there are no faults.
 const SOON: Nanos = Nanos(300_000_000);
-/// A node that has just woken up answers what lies there before it looks around.
+/// After a pause, a node may answer queued requests for this long before it notices a partition.
 const WAKING: Nanos = Nanos(200_000_000);
 
-/// A server took bytes of a session while all was well between it and the leader.
+/// A heartbeat: a server received bytes from a session while its link to the leader was healthy.
 #[derive(Clone, Copy)]
 struct Sign {
     at: Nanos,
     node: NodeId,
     leader: NodeId,
     epoch: Epoch,
-    /// How often each of the two had been disturbed.
+    /// How often the node and the leader had been disturbed until then.
     shakes: (u64, u64),
 }
 
 #[derive(Default)]
 struct Entry {
-    /// Seen in a state: its end is then an end, not something older than our knowledge.
+    /// The session has been seen in a node's state, so its later absence means that it has just ended.
     confirmed: bool,
-    /// Its client has said goodbye, and may have been heard.
+    /// The client has sent a close request.
     leaves: bool,
-    /// When the handshake set out that was answered last.
+    /// When the client sent its last successful handshake.
     greeted: Nanos,
-    /// When any server last took bytes of it.
+    /// When any server last received bytes from the session.
     heard: Nanos,
     signs: Vec<Sign>,
-    /// Cluster time of its last handshake in the log. It may have waited on a server that was cut off. (Seed 70.)
+    /// The cluster time of the session's last handshake in the log. A partitioned server may have delayed it (seed 70).
     shaken: Option<Nanos>,
 }
 
 pub struct Roll {
     timeout: Nanos,
-    /// The least that a timeout may last by anybody's clock.
+    /// The shortest real duration of the timeout when measured by a drifting clock.
     least: Nanos,
-    /// When a leader's log last took nothing, for want of room.
+    /// When a leader's log was last full.
     full_at: Nanos,
-    /// How long a touch may take on its way.
+    /// The longest time that a heartbeat takes to reach the leader.
     delay: Nanos,
     patience: Nanos,
-    /// The furthest state that anybody showed.
+    /// The position of the newest state of any node.
     zxid: u64,
     index: Index,
     reigns: BTreeMap<Epoch, (NodeId, Nanos)>,
     sessions: BTreeMap<u64, Entry>,
-    /// Sessions that are over, and a zxid by which they were.
+    /// Ended sessions, each with a zxid by which it had ended.
     pub ends: BTreeMap<u64, i64>,
     /// By node: since when it has not reached a majority.
     alone: BTreeMap<NodeId, Nanos>,
@@ -87,7 +87,7 @@ impl Roll {
         }
     }
 
-    /// A client has its session, by a handshake that set out then.
+    /// Records a successful handshake that was sent at `greeted`.
     pub fn opened(&mut self, id: u64, greeted: Nanos) {
         if self.ends.contains_key(&id) {
             return;
@@ -103,7 +103,7 @@ impl Roll {
         }
     }
 
-    /// `node` takes bytes of this session; `open`: on the connection that speaks for it.
+    /// Records that `node` has received bytes from this session. `open` means that they came on its current connection.
     pub fn heard(
         &mut self,
         id: u64,
@@ -133,14 +133,14 @@ impl Roll {
         }
     }
 
-    /// A node that shows the furthest state has this session.
+    /// Whether a node with the newest state has this session.
     pub fn lives(&self, id: u64, machines: &[Machine]) -> bool {
         let trees =
             machines.iter().filter_map(|machine| Some(machine.process.as_ref()?.core.apply.machine().tree()));
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
-    /// After each turn of a node. `calm`: since when no fault has come, if none may come any more.
+    /// Checks a node after its turn. After the storm, `calm` is the time of the last disturbance.
     pub fn look(
         &mut self,
         machine: &Machine,
@@ -188,7 +188,8 @@ impl Roll {
         }
     }
 
-    /// 24: nobody ends before its time: since its leader's epoch began, since its handshake, since anybody heard it.
+    /// Invariant 24: a session lasts at least one timeout after the start of the epoch, its last handshake and its last
+    /// heartbeat.
     fn judge_end(
         &self,
         id: u64,
@@ -226,7 +227,7 @@ impl Roll {
         }
     }
 
-    /// 24: nor much later, once there is peace.
+    /// Invariant 24: without faults, no session outlives its timeout by much.
     fn judge_overdue(&self, epoch: Epoch, calm: Nanos, now: Nanos) -> Result<(), String> {
         let Some(&(leader, since)) = self.reigns.get(&epoch) else { return Ok(()) };
         let floor = since.max(calm).max(self.full_at);
@@ -242,7 +243,7 @@ impl Roll {
         }
     }
 
-    /// Who reaches nobody with whom it would be a majority, as the links are now.
+    /// Updates the set of nodes that cannot reach a majority, even through other nodes.
     pub fn watch_links(&mut self, net: &VirtualNet, members: u8, now: Nanos) {
         if self.cuts == net.cuts {
             return;
@@ -266,7 +267,7 @@ impl Roll {
         }
     }
 
-    /// 25: whoever is cut off from any majority, and had the time to notice, answers nobody.
+    /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends nothing to clients.
     pub fn judge_words(&self, machine: &Machine, now: Nanos) -> Result<(), String> {
         let Some(&since) = self.alone.get(&machine.id) else { return Ok(()) };
         let noticed = Nanos(self.patience.0 * 3).plus(WAKING);

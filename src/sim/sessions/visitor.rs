@@ -1,4 +1,4 @@
-//! A client in the world of the ideal log: where it sits, and when it moves.
+//! Connects a client to the nodes over the ideal log, and decides when it switches servers.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::{TIMEOUT_MS, Tally, Verdict};
 pub struct Visitor {
     pub client: Client,
     pub seat: Option<(usize, u32)>,
-    /// Not before this does it do anything, not even ping.
+    /// The client sends nothing before this time, not even pings.
     silent_until: Nanos,
     calm: bool,
 }
@@ -22,7 +22,7 @@ impl Visitor {
         Visitor { client, seat: None, silent_until: Nanos(0), calm: false }
     }
 
-    /// From now on it only stays alive.
+    /// From now on, the client only sends pings.
     pub fn calm(&mut self) {
         (self.calm, self.silent_until) = (true, Nanos(0));
     }
@@ -53,7 +53,7 @@ impl Visitor {
             return self.leave(node, slot);
         }
         if !self.calm && self.client.rng.chance(0.0003) {
-            // Longer than its timeout, or nearly so: it may or may not find its session again.
+            // Stay away for 0.7 to 2 timeouts, so that the session may or may not expire.
             self.leave(node, slot);
             let ms = self.client.rng.between(TIMEOUT_MS as u64 * 7 / 10, TIMEOUT_MS as u64 * 2);
             self.silent_until = now.plus(Nanos::from_millis(ms));
@@ -71,7 +71,7 @@ impl Visitor {
         self.client.disconnected();
     }
 
-    /// `session`: whom this keeps alive; 0: nobody.
+    /// Sends bytes to a node. They count as a heartbeat of `session`, unless that is 0.
     fn say(
         &mut self,
         now: Nanos,
@@ -82,7 +82,7 @@ impl Visitor {
         session: u64,
     ) {
         if !node.bytes(slot, out, now) {
-            return self.leave(node, slot); // Bytes on the way when the connection broke.
+            return self.leave(node, slot); // The connection breaks and the bytes are lost.
         }
         if node.serves() && session != 0 && !self.client.leaves() {
             heard.insert(session, now);
@@ -102,7 +102,7 @@ impl Visitor {
         self.seat = Some((at, slot));
         tally.returns += u64::from(self.client.session != 0);
         let out = self.client.connect(now);
-        // A handshake is no sign of life before the log has it.
+        // A handshake counts as a heartbeat only when it is in the log.
         self.say(now, node, slot, &out, heard, 0);
     }
 

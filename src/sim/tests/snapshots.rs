@@ -1,4 +1,4 @@
-//! No snapshot is given away before another is loaded.
+//! Tests that a node deletes no snapshot before it has loaded another.
 
 use quorate_base::sum;
 use quorate_state::snapshot::VERSION;
@@ -7,7 +7,7 @@ use super::*;
 
 const ONE: NodeId = NodeId(1);
 
-/// A node that has died with a sealed snapshot beside the one that its log stands on, and where both lie.
+/// Kills node 1 while it has a sealed snapshot newer than its base. Returns the world and the indexes of both snapshots.
 fn with_two(voters: u8) -> (World, Index, Index) {
     (1..50)
         .find_map(|seed| {
@@ -30,7 +30,7 @@ fn with_two(voters: u8) -> (World, Index, Index) {
         .expect("one of these worlds has two")
 }
 
-/// It starts, applies on, and clients are served.
+/// Restarts node 1 and waits until it applies new batches and clients are served.
 fn goes_on(world: &mut World) {
     let (before, served) = (world.oracles.decided(), world.clients.acked + 50);
     world.start_after(ONE, Nanos::from_millis(1));
@@ -40,7 +40,7 @@ fn goes_on(world: &mut World) {
     });
 }
 
-/// The node removed the newer one unread, and halted where no peer had a state for it.
+/// Regression: the node deleted the newer snapshot without reading it, and halted if no peer could send one.
 #[test]
 fn a_sealed_snapshot_takes_the_place_of_one_that_rots() {
     for voters in [1, 3] {
@@ -50,14 +50,14 @@ fn a_sealed_snapshot_takes_the_place_of_one_that_rots() {
         let counts = world.machines[0].replica().expect("it runs").counts;
         assert_eq!((counts.installs, counts.refetches), (0, 0), "{voters} voters: nobody else was asked");
 
-        // The other way round, the older one and the log make good for the newer.
+        // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = with_two(voters);
         world.machine(ONE).disk.flip(File::Snapshot(newest), 100, 3);
         goes_on(&mut world);
     }
 }
 
-/// A node alone halted, though what the batch had done was in the newer snapshot.
+/// Regression: a single node halted on a damaged batch although its newer snapshot covered that batch.
 #[test]
 fn a_newer_snapshot_makes_good_for_a_damaged_batch() {
     for newest_too in [false, true] {
@@ -74,7 +74,7 @@ fn a_newer_snapshot_makes_good_for_a_damaged_batch() {
     }
 }
 
-/// Adds one to the format that a snapshot's first chunk names, or takes it away again.
+/// Sets the format version in a snapshot's first chunk.
 fn change_format(world: &mut World, file: File, to: u16) {
     let disk = &mut world.machine(ONE).disk;
     let old = disk.platter()[&file][..40].to_vec();
@@ -87,7 +87,7 @@ fn change_format(world: &mut World, file: File, to: u16) {
     }
 }
 
-/// After a change of the snapshot's format every node dropped its only one, and going back to the old build did not help.
+/// Regression: after a format change, every node deleted its only snapshot, so a rollback to the old build did not help.
 #[test]
 fn a_snapshot_of_another_build_is_left_alone_and_that_build_is_named() {
     let (mut world, _, _) = with_two(1);

@@ -1,5 +1,5 @@
-//! A host with services. It registers them, at the agent or in the catalog, says in time that they live or forgets to, and takes
-//! them out again. Their ports open and shut, and servers see that for themselves.
+//! A simulated host with services. It registers them through the agent or catalog API, refreshes their TTL checks (sometimes too
+//! late), and deregisters them. It also opens and closes their ports, which the servers must detect by probing.
 
 use quorate_base::{Nanos, Rng};
 use serde_json::json;
@@ -18,15 +18,15 @@ struct Service {
     id: String,
     port: u16,
     ttl: Nanos,
-    /// What its check says.
+    /// The output of the service's TTL check.
     note: u64,
-    /// When it is refreshed next.
+    /// When the check is refreshed next.
     next: Nanos,
 }
 
 enum Asked {
     Register(Service),
-    /// By a write, or by a word to the leader only.
+    /// The flag is set if the refresh goes through the log. Otherwise it is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
@@ -37,13 +37,13 @@ pub struct Host {
     asked: Option<Asked>,
     asked_at: Nanos,
     services: Vec<Service>,
-    /// Those of which it does not know whether they are there.
+    /// Services whose registration has an unknown outcome.
     lost: Vec<Service>,
-    /// The catalog has its node.
+    /// The host's node exists in the catalog.
     is_known: bool,
 }
 
-/// A check with a TTL is called after its service.
+/// The id of a service's TTL check.
 fn awaited_id(service: &str) -> String {
     format!("life-{service}")
 }
@@ -61,7 +61,7 @@ impl Host {
         }
     }
 
-    /// As servers call it.
+    /// The node name that servers give this host, and its address.
     fn node(&self) -> (String, String) {
         let address = address(caller(self.line.at)).ip().to_string();
         (format!("ip-{}", address.replace('.', "-")), address)
@@ -103,12 +103,12 @@ impl Host {
         (Asked::Register(service), request("PUT", "agent/service/register", &body.to_string()))
     }
 
-    /// `None`: nothing is due.
+    /// Refreshes a TTL check, if one is due.
     fn refresh(&mut self, now: Nanos, common: &mut Common) -> Option<(Asked, Vec<u8>)> {
         let rng = &mut self.line.rng;
         let service = self.services.iter_mut().find(|service| service.next <= now)?;
         let life = common.consul.roll.checks.get_mut(&awaited_id(&service.id))?;
-        // Some are forgotten for a while.
+        // Sometimes let the TTL expire.
         let span = if rng.chance(0.1) { service.ttl.0 * 2 } else { service.ttl.0 / 4 };
         service.next = now.plus(Nanos(span));
         let writes = !life.is_safe(now) || rng.chance(0.2);
@@ -135,7 +135,7 @@ impl Host {
         (Asked::Deregister, request("PUT", "catalog/deregister", &body.to_string()))
     }
 
-    /// Somebody stops one of its services, or starts it again.
+    /// Closes or reopens the port of a random service.
     fn turn_port(&mut self, now: Nanos, common: &mut Common) {
         let roll = &mut common.consul.roll;
         let all: Vec<u16> = self.services.iter().map(|service| service.port).collect();
@@ -210,7 +210,7 @@ impl Talks for Host {
                         life.is_heard(self.asked_at, now, writes);
                     }
                 }
-                // Whether a lost one was there nobody knew.
+                // A service from `lost` may never have been registered.
                 (Asked::Deregister, 200 | 404) | (Asked::Refresh(..) | Asked::Deregister, 500) => {}
                 (Asked::Refresh(id, _), 404) => {
                     return Err(format!("5: service {id} was registered, and is gone ({})", response.text()));

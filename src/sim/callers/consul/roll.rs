@@ -1,5 +1,5 @@
-//! What must be true of the catalog, read off the servers from outside and held against what clients know: who lives, who waits,
-//! who looks after what.
+//! The oracle for the Consul catalog. It compares the servers' state with the clients' records to check TTLs, blocking queries
+//! and the assignment of health checks to servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,35 +12,35 @@ use quorate_realms::catalog::{State, uuid};
 use super::super::judge::Verdict;
 use super::watcher::QUESTIONS;
 
-/// How late anything may be in peace: a round of touches, the leader's turn, the log, the way to a client.
+/// The tolerated delay without faults. It covers a round of heartbeats, a commit and the delivery to a client.
 const LATE: Nanos = Nanos(1_000_000_000);
-/// Within this time after the last disturbance every check has found its server.
+/// Every check must be assigned to a server within this time after the last disturbance.
 const SETTLING: Nanos = Nanos(3_000_000_000);
-/// Of the checks that are probed here.
+/// The interval of the TCP checks.
 pub const INTERVAL: Nanos = Nanos(1_000_000_000);
-/// Where a host is asked whether it lives: two servers do.
+/// The port on which two servers probe whether a host is alive.
 pub const HOST_PORT: u16 = 8500;
-/// Between two looks for what is late.
+/// The interval between checks for overdue events.
 const PAUSE: Nanos = Nanos(20_000_000);
 
-/// The least that a span lasts by anybody's clock, while they drift.
+/// The shortest real duration of `span` when measured by a drifting clock.
 fn least(span: Nanos) -> Nanos {
     Nanos((span.0 / 10 * 9).saturating_sub(3_000_000))
 }
 
-/// A session, or a check with a TTL, as its owner knows it.
+/// A client's record of one of its sessions or TTL checks.
 pub struct Life {
     span: Nanos,
-    /// When its owner has last said that it lives, heard or not.
+    /// When the client last sent a renewal, whether or not it arrived.
     spoke: Nanos,
-    /// It does not end before. 0: nobody knows.
+    /// The earliest allowed expiry. 0 if unknown.
     safe: Nanos,
-    /// Its owner has ended it, or may have.
+    /// The client has sent a request to destroy the session.
     leaves: bool,
 }
 
 impl Life {
-    /// It began, or was written anew, by a request that set out then.
+    /// `asked` is the time at which the creating request was sent.
     pub fn new(span: Nanos, asked: Nanos) -> Life {
         Life { span, spoke: asked, safe: asked.plus(least(span)), leaves: false }
     }
@@ -49,7 +49,8 @@ impl Life {
         self.spoke = now;
     }
 
-    /// What set out then was answered now. If it can have come too late nobody knows any more, unless it is in the log.
+    /// Records the response to a renewal sent at `asked`. If the renewal may have been too late and did not go through the log,
+    /// the earliest expiry becomes unknown.
     pub fn is_heard(&mut self, asked: Nanos, now: Nanos, is_logged: bool) {
         let is_sure = is_logged || now < self.safe;
         self.safe = if is_sure { asked.plus(least(self.span)) } else { Nanos(0) };
@@ -64,49 +65,49 @@ impl Life {
     }
 }
 
-/// A client whose query a server holds.
+/// A pending blocking query.
 pub struct Parked {
     question: usize,
     seen: u64,
-    /// 0: it may never have arrived.
+    /// When the query was sent. 0 if it may never have arrived.
     since: Nanos,
-    /// Since when there has been news.
+    /// Since when a newer result has been available.
     behind: Option<Nanos>,
 }
 
 #[derive(Default)]
 pub struct Roll {
-    /// By their ids, which nobody uses twice.
+    /// Checks and sessions by id. Ids are never reused.
     pub checks: BTreeMap<String, Life>,
     pub sessions: BTreeMap<String, Life>,
-    /// Where nobody listens, and where that has changed: since when.
+    /// The closed ports. `turned` records when each port was last opened or closed.
     pub shut: BTreeSet<u16>,
     pub turned: BTreeMap<u16, Nanos>,
     pub parked: BTreeMap<usize, Parked>,
-    /// What was told, by question and index, and the highest index of each.
+    /// The hash of each response, by query and index. `newest` has the highest index of each query.
     shown: BTreeMap<(usize, u64), u128>,
     newest: BTreeMap<usize, u64>,
-    /// The furthest state that any server has shown.
+    /// The newest state of any server.
     state: Arc<State>,
-    /// When the answer to each question changed last, at the earliest.
+    /// For each query, a lower bound on the index at which its result last changed.
     news: [u64; QUESTIONS.len()],
-    /// How far each server is, and when that was looked at.
+    /// Each server's index, and when it was sampled.
     reached: BTreeMap<NodeId, (u64, Nanos)>,
-    /// Those that live, by the catalog, and since when it is these.
+    /// The servers that the catalog lists as alive, and when that list last changed.
     servers: (Vec<String>, Nanos),
     critical: BTreeSet<String>,
-    /// When something was first seen there.
+    /// When each session or check first appeared in the catalog.
     since: BTreeMap<String, Nanos>,
-    /// Who has probed what, and when last.
+    /// For each host and port, when each server last probed it.
     probes: BTreeMap<(String, u16), BTreeMap<NodeId, Nanos>>,
     reign: (Epoch, Nanos),
-    /// The time has come when clients ask for nothing new.
+    /// The rest phase has begun, so clients start no new operations.
     pub is_silent: bool,
-    /// From then on nothing was disturbed, and all members were whole.
+    /// Since this time there has been no disturbance, and all members have been intact.
     pub calm: Option<Nanos>,
-    /// When a server last lost its power. Connections from before look whole until something is sent on them.
+    /// When a server last lost power. Older connections appear healthy until data is sent on them.
     pub power_lost: Nanos,
-    /// Since when one server, in peace, is dead.
+    /// When `lose_a_server` stopped a server that is still down.
     pub lost: Option<Nanos>,
     looked: Nanos,
     pub expired: u64,
@@ -118,7 +119,7 @@ impl Roll {
         self.newest.get(&question).copied().unwrap_or(0)
     }
 
-    /// 28: an index never goes back, and stands for one content.
+    /// Invariant 28: a query's index never decreases, and equal indexes mean equal results.
     pub fn show(&mut self, question: usize, index: u64, content: u128, floor: u64) -> Verdict {
         let what = QUESTIONS[question].0;
         if index < floor {
@@ -136,14 +137,14 @@ impl Roll {
         self.parked.insert(at, Parked { question, seen, since, behind: None });
     }
 
-    /// A server leads.
+    /// Records the start of a leader's epoch.
     pub fn reigns(&mut self, epoch: Epoch, now: Nanos) {
         if epoch > self.reign.0 {
             self.reign = (epoch, now);
         }
     }
 
-    /// A server is at this state.
+    /// Checks a server's state after its turn.
     pub fn look(&mut self, node: NodeId, state: Arc<State>, now: Nanos) -> Verdict {
         self.reached.insert(node, (state.index(), now));
         if state.index() > self.state.index() {
@@ -157,7 +158,7 @@ impl Roll {
             for (news, (_, changed)) in self.news.iter_mut().zip(QUESTIONS) {
                 match (changed(&self.state), changed(&state)) {
                     (_, Some(index)) => *news = index,
-                    // It went at some time since.
+                    // The service was removed at some index after the previous state.
                     (Some(_), None) => *news = self.state.index() + 1,
                     (None, None) => {}
                 }
@@ -167,7 +168,7 @@ impl Roll {
         if now.since(self.looked) <= PAUSE {
             return Ok(());
         }
-        // Once the others know they look after its checks.
+        // The other servers must take over a dead server's checks once the catalog shows its failure.
         if self.lost.is_some_and(|since| since < self.servers.1) {
             self.looked = now;
             return self.judge_probes(self.servers.1.plus(SETTLING), now);
@@ -180,12 +181,12 @@ impl Roll {
         self.judge_probes(self.settled(calm), now)
     }
 
-    /// From then on each check has found its server.
+    /// The time by which every check must be assigned to a server.
     fn settled(&self, calm: Nanos) -> Nanos {
         calm.max(self.servers.1).plus(SETTLING)
     }
 
-    /// 23: whoever holds a key lives.
+    /// Invariant 23: every lock is held by a live session.
     fn judge_locks(&self, state: &State) -> Verdict {
         let held = state.entries(b"", b"").filter_map(|(key, entry)| Some((key, entry.session?)));
         match held.into_iter().find(|(_, holder)| state.session(holder).is_none()) {
@@ -196,7 +197,7 @@ impl Roll {
         }
     }
 
-    /// 24: none ends before its time.
+    /// Invariant 24: no session expires early.
     fn judge_sessions(&mut self, state: &State, now: Nanos) -> Verdict {
         let all: BTreeSet<String> = state.sessions().map(|(id, _)| uuid(&id)).collect();
         for id in &all {
@@ -233,10 +234,10 @@ impl Roll {
         Ok(())
     }
 
-    /// 24: nor much later, once there is peace.
+    /// Invariant 24: without faults, no session or check outlives its TTL by much.
     fn judge_overdue(&self, floor: Nanos, now: Nanos) -> Verdict {
         let judge = |what: &str, id: &str, life: Option<&Life>, span: Nanos| {
-            // Of some nobody was told that they have begun.
+            // A session has no `Life` if the response to its creation was lost.
             let spoke = life.map(|life| life.spoke).or(self.since.get(id).copied()).unwrap_or(now);
             match now > spoke.max(floor).plus(span).plus(LATE) {
                 true => Err(format!(
@@ -257,13 +258,13 @@ impl Roll {
             .try_for_each(|check| judge("check", check.id, self.checks.get(check.id), Nanos(check.ttl)))
     }
 
-    /// Checks that are critical unless they are refreshed.
+    /// The TTL checks that will become critical unless they are refreshed.
     fn awaited(&self) -> Vec<Check<'_>> {
         let lives = |check: &Check<'_>| check.ttl > 0 && check.status != CRITICAL;
         self.state.checks_from(b"").map(|(_, check)| check).filter(lives).collect()
     }
 
-    /// 28: no query sleeps past what it waits for, once every server that runs knows of it.
+    /// Invariant 28: a blocking query returns once all running servers have applied a change to its result.
     fn judge_parked(&mut self, calm: Nanos, now: Nanos) -> Verdict {
         let running = self.reached.values().filter(|(_, at)| now.since(*at) < LATE);
         let known = running.map(|(index, _)| *index).min().unwrap_or(0);
@@ -284,7 +285,7 @@ impl Roll {
         Ok(())
     }
 
-    /// A server begins to probe.
+    /// Records a probe, and checks that not too many servers probe the same target.
     pub fn probe(&mut self, by: NodeId, to: &Place, now: Nanos) -> Verdict {
         self.probed += 1;
         let all = self.probes.entry((to.host.clone(), to.port)).or_default();
@@ -298,7 +299,7 @@ impl Roll {
         }
     }
 
-    /// Each check is probed, and says what is true.
+    /// Checks that every TCP check is probed regularly and reflects the state of its port.
     fn judge_probes(&self, settled: Nanos, now: Nanos) -> Verdict {
         for (_, check) in self.state.checks_from(b"") {
             let Some(port) = port_of(check.id) else { continue };
@@ -322,7 +323,7 @@ impl Roll {
         Ok(())
     }
 
-    /// Why it is too early to end: somebody is still to run out.
+    /// Describes the sessions and checks that must expire before the run can end.
     pub fn unrest(&self) -> Option<String> {
         let sessions = self.state.sessions().filter(|(_, session)| session.span > 0).count();
         let checks = self.awaited().len();
@@ -343,7 +344,7 @@ fn judge_end(what: &str, life: &Life, now: Nanos) -> Verdict {
     }
 }
 
-/// A check that is probed is called after its port.
+/// The id of the TCP check for this port.
 pub fn probed_id(port: u16) -> String {
     format!("port-{port}")
 }

@@ -1,5 +1,5 @@
-//! A client that waits for news, as `consul watch` and Prometheus do: one blocking query after the other, each from the index
-//! that the last one has shown.
+//! A client that runs blocking queries in a loop, like `consul watch` and Prometheus. Each query passes the index of the previous
+//! response.
 
 use quorate_base::sum::hash128;
 use quorate_base::{Nanos, Rng};
@@ -11,10 +11,10 @@ use super::super::judge::Verdict;
 use super::super::{Line, Talks};
 use super::wire::{request, take};
 
-/// When that was changed last. `None`: there is no such service.
+/// Returns the index at which a query's result last changed, or `None` if its service does not exist.
 type Changed = fn(&State) -> Option<u64>;
 
-/// What can be waited for.
+/// The queries that watchers choose from.
 pub const QUESTIONS: [(&str, Changed); 6] = [
     ("health/service/a", |state| health_of("a", state)),
     ("health/service/b", |state| health_of("b", state)),
@@ -28,11 +28,11 @@ fn health_of(service: &str, state: &State) -> Option<u64> {
     state.instances(service).next().map(|_| state.health_changed(service))
 }
 
-/// Longer than any world lasts: a change must wake them, not the end of their patience.
+/// Longer than any run, so that only a change can end a query.
 const WAIT: &str = "10m";
 
 struct Asked {
-    /// The highest index that anybody had been told.
+    /// The highest index that any client had seen when the query was sent.
     floor: u64,
     at: Nanos,
 }
@@ -42,10 +42,10 @@ pub struct Watcher {
     inbox: Vec<u8>,
     asked: Option<Asked>,
     question: usize,
-    /// What it was shown last; 0: nothing yet.
+    /// The index of the last response, or 0.
     seen: u64,
     connected: Nanos,
-    /// Its question set out in peace, so that nothing can have become of its server.
+    /// The query was sent after all faults had ended, so the client waits without a timeout.
     trusts: bool,
 }
 
@@ -95,7 +95,7 @@ impl Talks for Watcher {
         if self.line.rng.chance(0.02) && !roll.is_silent {
             (self.question, self.seen) = (self.line.rng.below(QUESTIONS.len() as u64) as usize, 0);
         }
-        // Some look at what there is once more.
+        // Sometimes read the current result without blocking.
         let looks = !roll.is_silent && self.line.rng.chance(0.3);
         let (floor, index) = (roll.floor(self.question), if looks { 0 } else { self.seen });
         (self.asked, self.line.waits_since) = (Some(Asked { floor, at: now }), now);
@@ -125,7 +125,7 @@ impl Talks for Watcher {
         Ok(Vec::new())
     }
 
-    /// See `Roll::judge_parked`: it is judged all the time.
+    /// `Roll::judge_parked` checks for missed changes throughout the run.
     fn lacks(&self, _: &Common) -> Option<String> {
         None
     }

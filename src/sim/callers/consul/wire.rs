@@ -1,11 +1,11 @@
-//! HTTP/1.1 as these clients speak it: one request after the other.
+//! HTTP/1.1 for the simulated Consul clients, without pipelining.
 
 use httparse::Status;
 use quorate_wire::chunks::{Chunk, take_chunk};
 
 pub struct Response {
     pub status: u16,
-    /// `X-Consul-Index`; 0: it has none.
+    /// The `X-Consul-Index` header, or 0.
     pub index: u64,
     pub body: Vec<u8>,
 }
@@ -15,7 +15,7 @@ impl Response {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The server says so of what it certainly has not done.
+    /// Whether this error guarantees that the request had no effect.
     pub fn is_undone(&self) -> bool {
         self.status >= 500 && self.body == b"No cluster leader"
     }

@@ -1,4 +1,4 @@
-//! Calls about the members that leave them as they are, but for who leads: each goes to the leader and through the log.
+//! Membership calls that may move the leader but keep the set of members. Each goes through the leader and the log.
 
 use quorate_base::{NodeId, Rng};
 use quorate_doors::etcd::member_id;
@@ -7,7 +7,7 @@ use quorate_wire::protobuf::{put_bytes, put_number};
 use crate::machine::CLUSTER;
 use crate::net::address;
 
-/// A path and a request. Some of the members that it names are none.
+/// Draws a gRPC path and request. Some requests name members that do not exist.
 pub fn draw(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let node = NodeId(rng.between(1, 4) as u8);
     let mut message = Vec::new();
@@ -30,7 +30,7 @@ pub fn draw(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     (path, message)
 }
 
-/// What such a call may be told: it is done, or refused, or nobody knows.
+/// Whether a membership call may end with this status: success, rejection or unknown outcome.
 pub fn is_answer(code: u8) -> bool {
     use super::{NOT_FOUND, UNKNOWN};
     const FAILED_PRECONDITION: u8 = 9;

@@ -1,4 +1,4 @@
-//! A watch as etcd's own client keeps it: told in order, and begun anew behind the last revision that it knows to be whole.
+//! A simulated etcd watch. Like etcd's own client, it resumes after the last revision that it has received completely.
 
 use quorate_realms::kv::model::{Model, Rec};
 use quorate_realms::kv::ops;
@@ -11,22 +11,22 @@ use crate::callers::judge::{Judge, Verdict, short};
 pub struct Watch {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    /// Where it began first; 0: not known yet.
+    /// The original start revision, or 0 if not known yet.
     from: u64,
-    /// Where it goes on over another connection.
+    /// The revision at which to resume after a reconnect.
     next: u64,
-    /// The next of the model's changes, and that behind the last whole revision.
+    /// The index of the next change to expect in the model. `whole` is the index after the last complete revision.
     at: usize,
     whole: usize,
     no_puts: bool,
     no_deletions: bool,
     before: bool,
     in_parts: bool,
-    /// It was told to end.
+    /// The client has sent a cancel request.
     pub ends: bool,
 }
 
-/// `flags`: what else a client may ask for, a bit each.
+/// The bits of `flags` in `new` select the watch's options.
 impl Watch {
     pub fn new(judge: &Judge, key: Vec<u8>, end: Vec<u8>, from: u64, flags: u64) -> Watch {
         let at = judge.after(from);
@@ -46,13 +46,13 @@ impl Watch {
         }
     }
 
-    /// The connection is gone.
+    /// Rewinds to the last complete revision after a disconnect.
     pub fn cut_off(mut self) -> Watch {
         self.at = self.whole;
         self
     }
 
-    /// A `WatchRequest` that begins it, or goes on with it.
+    /// The `WatchRequest` that starts or resumes this watch.
     pub fn request(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_message(&mut out, 1, |out| {
@@ -81,14 +81,15 @@ impl Watch {
         rec.modified >= self.from && !is_barred && ops::within(&rec.key, &self.key, &self.end)
     }
 
-    /// What it has not been told, up to a revision.
+    /// The first matching change up to revision `upto` that the watch has not received.
     pub fn lacks<'a>(&self, model: &'a Model, upto: u64) -> Option<&'a Rec> {
         let changes = model.changes.get(self.at..)?;
         let until = changes.iter().take_while(|rec| rec.modified <= upto);
         until.map(|rec| &**rec).find(|rec| self.wants(rec))
     }
 
-    /// 30: it is told of all changes, in order, once, and of each revision in one piece. Returns how many there were.
+    /// Invariant 30: a watch receives every change once and in order, and no revision is split unless it allows fragments.
+    /// Returns the number of events.
     pub fn on_events(&mut self, judge: &Judge, response: &[u8]) -> Verdict<u64> {
         let (model, mut count, mut last) = (&judge.model, 0, 0);
         for (_, event) in fields(response).filter(|(number, _)| *number == 11) {
@@ -109,7 +110,7 @@ impl Watch {
             let before =
                 fields(event).find(|(number, _)| *number == 3).map(|(_, before)| rec(before.bytes()));
             let was = model.at(&told.key, told.modified - 1).filter(|was| self.before && was.version > 0);
-            // What has been compacted since is not there any more.
+            // Compaction may have removed the previous value.
             if before.as_ref() != was.map(|was| &**was)
                 && !(before.is_none() && told.modified <= model.compacted + 1)
             {
@@ -137,7 +138,7 @@ impl Watch {
         Ok(count)
     }
 
-    /// 30: all is told up to this revision.
+    /// Invariant 30: a progress notification follows all events up to its revision.
     pub fn on_progress(&mut self, judge: &Judge, revision: u64) -> Verdict {
         if let Some(missing) = self.lacks(&judge.model, revision) {
             return Err(format!(

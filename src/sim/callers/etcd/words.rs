@@ -1,4 +1,4 @@
-//! Operations of the realm as etcd's clients write them, and what its responses say, taken apart.
+//! Encodes the `kv` realm's operations as etcd requests, and decodes etcd responses.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use quorate_wire::protobuf::{
     Value, fields, number_in, put_bytes, put_field, put_message, put_number, within,
 };
 
-/// Arms of a `RequestOp` and a `ResponseOp`.
+/// The field numbers in `RequestOp` and `ResponseOp`.
 pub mod arm {
     pub const RANGE: u8 = 1;
     pub const PUT: u8 = 2;
@@ -80,7 +80,7 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare) {
     put_bytes(out, 64, &compare.end);
 }
 
-/// The state's revision when it answered.
+/// The revision in a response's header.
 pub fn revision(response: &[u8]) -> u64 {
     let headers = fields(response).filter(|(number, _)| *number == 1);
     headers.map(|(_, header)| number_in(header.bytes(), 3)).max().unwrap_or(0)
@@ -99,7 +99,7 @@ fn recs(message: &[u8], number: u64) -> Vec<Rc<Rec>> {
         .collect()
 }
 
-/// What the response to an operation says.
+/// Decodes the response to an operation.
 pub fn out(kind: u8, response: &[u8]) -> Out {
     match kind {
         arm::PUT => Out::Put(recs(response, 2).pop()),
@@ -122,7 +122,7 @@ pub fn out(kind: u8, response: &[u8]) -> Out {
     }
 }
 
-/// As etcd does where only keys are wanted.
+/// Clears the lease ids, as etcd does in a keys-only range.
 pub fn leave_out_leases(range: &mut Out) {
     if let Out::Range { records, .. } = range {
         records.iter_mut().for_each(|rec| *rec = Rc::new(Rec { lease: 0, ..Rec::clone(rec) }));
