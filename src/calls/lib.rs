@@ -1,7 +1,15 @@
 //! Random calls of every protocol, drawn from the tables by which the servers read them. The searches for missing rights and
 //! for expensive requests send them. A call that is added to a server's table is drawn without further work.
 
+pub mod consul;
+pub mod dns;
+pub mod zk;
+
 use quorate_base::Rng;
+
+/// The first value of a counter. Numbers with as many digits are counters, and so are texts that end with such a number.
+pub const COUNTER: u64 = 1_000_000;
+const COUNTER_DIGITS: usize = 7;
 
 /// What calls can name: things that exist, and some that do not.
 #[derive(Clone, Debug, Default)]
@@ -10,6 +18,8 @@ pub struct Words {
     pub texts: Vec<Vec<u8>>,
     /// Leases, sessions, members and revisions.
     pub numbers: Vec<u64>,
+    /// The length of long lists. With 0, all lists are short.
+    pub width: usize,
 }
 
 impl Words {
@@ -19,6 +29,32 @@ impl Words {
 
     pub fn number(&self, rng: &mut Rng) -> u64 {
         if self.numbers.is_empty() { 0 } else { *rng.pick(&self.numbers) }
+    }
+
+    /// Draws up to `most` elements. With a width, half of the lists instead repeat one element that often, with advancing counters.
+    pub fn list<T>(&self, rng: &mut Rng, most: u64, mut draw: impl FnMut(&mut Rng, &Words) -> T) -> Vec<T> {
+        // The fork keeps all later draws independent of the width.
+        let mut rng = rng.fork();
+        let (count, is_long) = (rng.between(0, most), rng.chance(0.5));
+        if !is_long || self.width == 0 {
+            return (0..count).map(|_| draw(&mut rng, self)).collect();
+        }
+        (0..self.width).map(|nth| draw(&mut rng.clone(), &Words { width: 0, ..self.advanced(nth) })).collect()
+    }
+
+    /// Returns these words with every counter increased.
+    pub fn advanced(&self, steps: usize) -> Words {
+        let advance = |number: u64| (COUNTER..10 * COUNTER).contains(&number).then(|| number + steps as u64);
+        let text = |text: &[u8]| {
+            let (front, digits) = text.split_last_chunk::<COUNTER_DIGITS>()?;
+            let next = advance(str::from_utf8(digits).ok()?.parse().ok()?)?;
+            Some([front, next.to_string().as_bytes()].concat())
+        };
+        Words {
+            texts: self.texts.iter().map(|old| text(old).unwrap_or_else(|| old.clone())).collect(),
+            numbers: self.numbers.iter().map(|&old| advance(old).unwrap_or(old)).collect(),
+            width: self.width,
+        }
     }
 }
 

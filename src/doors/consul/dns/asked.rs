@@ -8,6 +8,9 @@ use domain::base::name::ToLabelIter;
 
 use super::{Asked, Config};
 
+/// The labels that select a kind of lookup.
+pub const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
+
 pub fn asked(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Asked {
     let labels: Vec<String> = name
         .iter_labels()
@@ -33,7 +36,6 @@ pub fn asked(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Asked {
 
 /// Parses the labels before the domain. Returns `None` if they have no supported form.
 fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
-    const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
     let is_bare = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
     let at = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_bare(label))?;
     // SRV queries may omit `.service` after `_NAME._TAG`.

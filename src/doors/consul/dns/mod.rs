@@ -26,6 +26,7 @@ mod session;
 
 use std::net::{IpAddr, SocketAddr};
 
+pub use asked::KINDS;
 use domain::base::iana::Rcode;
 pub use door::Dns;
 pub use question::{Question, Unread};

@@ -1,0 +1,136 @@
+//! Templates for the arguments, parameters and bodies that Consul's routes accept. `values` explains the notation.
+
+/// The templates for all routes whose path starts with `/v1/` and the prefix.
+pub struct Form {
+    pub prefix: &'static str,
+    pub argument: &'static str,
+    pub parameters: Parameters,
+    pub body: &'static str,
+}
+
+type Parameters = &'static [(&'static str, &'static str)];
+
+const fn form(
+    prefix: &'static str,
+    argument: &'static str,
+    parameters: Parameters,
+    body: &'static str,
+) -> Form {
+    Form { prefix, argument, parameters, body }
+}
+
+/// Parameters of every read.
+pub const COMMON: Parameters = &[("stale", ""), ("consistent", ""), ("cached", ""), ("pretty", "")];
+
+const KV: Parameters = &[
+    ("recurse", ""),
+    ("recurse", "true"),
+    ("keys", ""),
+    ("raw", ""),
+    ("separator", "/|<word>"),
+    ("cas", "0|<number>"),
+    ("flags", "<number>"),
+    ("acquire", "<id>"),
+    ("release", "<id>"),
+    ("after", "<word>"),
+    ("limit", "<number>"),
+    ("since", "<number>"),
+    ("ttl", "<span>"),
+];
+
+const LIST: Parameters = &[
+    ("filter", "<filter>"),
+    ("filter", "not (<filter>)"),
+    ("tag", "<word>"),
+    ("node-meta", "<name>:<word>"),
+    ("near", "_agent|<word>"),
+    ("passing", ""),
+];
+
+const AGENT: Parameters = &[
+    ("filter", "<filter>"),
+    ("note", "<word>"),
+    ("node", "<word>"),
+    ("format", "text|prometheus"),
+    ("replace-existing-checks", "true"),
+];
+
+const MAINTENANCE: Parameters = &[("enable", "true"), ("enable", "true|false"), ("reason", "<word>")];
+const EVENT: Parameters =
+    &[("node", "<pattern>"), ("service", "<pattern>"), ("tag", "<pattern>"), ("name", "<word>")];
+const ACL: Parameters = &[("expanded", "true"), ("policy", "<id>"), ("role", "<id>")];
+
+/// The first matching form applies.
+pub const FORMS: &[Form] = &[
+    form("kv/", "<word>", KV, "<word>"),
+    form("txn", "", &[], "@txn"),
+    form("health/state/", "any|<status>", LIST, ""),
+    form("health/", "<word>", LIST, ""),
+    form("catalog/deregister", "", &[], "@deregistration"),
+    form("catalog/", "<word>", LIST, "@registration"),
+    form("session/node/", "<word>", &[], ""),
+    form("session/", "<id>", &[], "@session"),
+    form("agent/check/update/", "<word>|service:<word>", &[], "@update"),
+    form("agent/check/", "<word>|service:<word>", AGENT, "@ttl|@ttl|@probe|@alias"),
+    form("agent/service/maintenance/", "<word>", MAINTENANCE, ""),
+    form("agent/maintenance", "", MAINTENANCE, ""),
+    form("agent/token/", "default|agent", &[], "@secret"),
+    form("agent/", "<word>", AGENT, "@local"),
+    form("query", "<id>|<id>|<id>/execute|<word>/execute|<word>/explain", LIST, "@query"),
+    form("event/", "<word>", EVENT, "<word>"),
+    form("coordinate/", "<word>", &[("segment", "<word>")], "@coordinate"),
+    form(
+        "operator/",
+        "",
+        &[("id", "<id>|<number>"), ("address", "<word>"), ("cas", "<number>")],
+        "@autopilot",
+    ),
+    form("acl/token", "<id>|<id>|<id>/clone", ACL, "@token"),
+    form("acl/polic", "<id>|<id>|name/<name>", &[], "@policy"),
+    form("acl/role", "<id>|<id>|name/<name>", ACL, "@role"),
+    form("acl/templated", "builtin/service|builtin/node|builtin/dns", &[], "@link"),
+    form("internal/acl/", "", &[], "@authorize"),
+];
+
+/// The JSON values that `@name` refers to.
+pub const BODIES: &str = r##"{
+    "meta": {"*": "<word>"},
+    "node": {"Node": "<word>", "Address": "127.0.0.2", "Meta?": "@meta", "TaggedAddresses?": "@meta"},
+    "service": {"Service": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80, "Address?": "<word>"},
+    "check": {"Node?": "<word>", "CheckID": "<word>", "Name": "<word>", "Status": "<status>", "Output?": "<word>",
+        "ServiceID?": "<word>"},
+    "registration": {"Node": "<word>", "Address": "127.0.0.2", "NodeMeta?": "@meta", "Service": "@service", "Checks?": ["@check"],
+        "SkipNodeUpdate?": true},
+    "deregistration": {"Node": "<word>", "ServiceID?": "<word>", "CheckID?": "<word>"},
+    "session": {"Name?": "<word>", "Node?": "<word>", "TTL?": "<span>", "Behavior?": "release|delete", "LockDelay?": "0s|1s",
+        "NodeChecks?": ["serfHealth|<word>"]},
+    "update": {"Status": "<status>", "Output": "<word>"},
+    "ttl": {"Name": "<word>", "ServiceID?": "<word>", "TTL": "<span>", "Status?": "<status>", "Notes?": "<word>",
+        "DeregisterCriticalServiceAfter?": "1m"},
+    "probe": {"Name": "<word>", "ServiceID?": "<word>", "HTTP": "http://127.0.0.1:1/", "Interval": "<span>",
+        "Header?": {"*": ["<word>"]}},
+    "alias": {"Name": "<word>", "AliasService": "<word>", "AliasNode?": "<word>"},
+    "local": {"Name": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80,
+        "Checks?": ["@ttl|@ttl|@probe|@alias"]},
+    "secret": {"Token": "<id>"},
+    "query": {"Name": "<word>|<word>|", "Session?": "|<id>", "Token?": "<id>", "DNS?": {"TTL": "<span>"},
+        "Template?": {"Type": "name_prefix_match", "Regexp": "<pattern>", "RemoveEmptyTags?": true},
+        "Service": {"Service": "<word>|<word>|${name.full}", "Tags?": ["<word>|!<word>|${match(0)}"], "Near?": "_agent|<word>",
+            "OnlyPassing?": true, "IgnoreCheckIDs?": ["<word>"], "ServiceMeta?": "@meta"}},
+    "coordinate": {"Node": "<word>", "Segment?": "<word>",
+        "Coord": {"Vec": [0.1, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.001}},
+    "autopilot": {"CleanupDeadServers": false, "MaxTrailingLogs?": "#"},
+    "link": {"Name": "<name>"},
+    "policy": {"Name": "<name>", "Description?": "<word>", "Rules": "<rules>"},
+    "role": {"Name": "<name>", "Policies?": ["@link"], "ServiceIdentities?": [{"ServiceName": "<name>"}]},
+    "token": {"Description?": "<word>", "Policies?": ["@link"], "Roles?": ["@link"], "ExpirationTTL?": "1m",
+        "ServiceIdentities?": [{"ServiceName": "<name>"}], "NodeIdentities?": [{"NodeName": "<name>", "Datacenter": "dc1"}]},
+    "authorize": [{"Resource": "<resource>", "Segment": "<word>", "Access": "read|write"}],
+    "txn": ["@write|@write|@read|@read|@lock|@node_op|@service_op|@check_op"],
+    "write": {"KV": {"Verb": "set|set|cas|delete|delete-cas|delete-tree", "Key": "<word>", "Value": "<base64>", "Index?": "#"}},
+    "read": {"KV": {"Verb": "get|get-or-empty|get-tree|check-index|check-not-exists", "Key": "<word>", "Index?": "#"}},
+    "lock": {"KV": {"Verb": "lock|unlock|check-session", "Key": "<word>", "Session": "<id>"}},
+    "node_op": {"Node": {"Verb": "<verb>", "Node": "@node"}},
+    "service_op": {"Service": {"Verb": "<verb>", "Node": "<word>", "Service": "@service"}},
+    "check_op": {"Check": {"Verb": "<verb>", "Check": "@check"}}
+}"##;

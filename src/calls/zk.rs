@@ -1,0 +1,201 @@
+//! Random requests of ZooKeeper's protocol, drawn from `op::ALL`.
+
+use quorate_base::Rng;
+use quorate_doors::zk::wire::{framed, take_frame, xid};
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::op;
+
+use crate::{Account, RandomClient, Words};
+
+const TIMEOUT_MS: i32 = 30_000;
+const ALL_PERMISSIONS: i32 = 31;
+
+/// A session that authenticates with the `digest` scheme if its account has a name.
+pub struct Zk {
+    account: Account,
+    inbox: Vec<u8>,
+    is_ready: bool,
+    xid: i32,
+}
+
+impl Zk {
+    pub fn new(account: Account) -> Zk {
+        Zk { account, inbox: Vec::new(), is_ready: false, xid: 0 }
+    }
+}
+
+impl RandomClient for Zk {
+    fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
+        *self = Zk::new(self.account.clone());
+        let mut out = Vec::new();
+        framed(&mut out, |out| {
+            out.put_i32(0); // The version of the protocol.
+            out.put_i64(0); // The last zxid seen.
+            out.put_i32(TIMEOUT_MS);
+            out.put_i64(0); // A new session, without a password.
+            out.put_bytes(&[0; 16]);
+            out.put_bool(false);
+        });
+        if !self.account.name.is_empty() {
+            framed(&mut out, |out| {
+                out.put_i32(xid::AUTH);
+                out.put_i32(op::AUTH);
+                put_digest(out, self.account.name.as_bytes(), self.account.secret.as_bytes());
+            });
+        }
+        out
+    }
+
+    fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
+        let (mut code, mut name) = *rng.pick(op::ALL);
+        // These operations end the connection, so they are drawn less often.
+        if code < 0 || matches!(code, op::CHECK | op::DELETE_CONTAINER | op::SASL) {
+            (code, name) = *rng.pick(op::ALL);
+        }
+        self.xid += 1;
+        framed(out, |out| {
+            out.put_i32(match code {
+                op::PING => xid::PING,
+                op::AUTH => xid::AUTH,
+                _ => self.xid,
+            });
+            out.put_i32(code);
+            put_record(code, rng, words, out);
+        });
+        name.into()
+    }
+
+    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
+        told.extend_from_slice(bytes);
+        if !self.is_ready {
+            self.inbox.extend_from_slice(bytes);
+            self.is_ready = take_frame(&self.inbox, u32::MAX).map_err(|why| why.to_string())?.is_some();
+        }
+        Ok(())
+    }
+
+    fn names(&self) -> Vec<String> {
+        op::ALL.iter().map(|(_, name)| name.to_string()).collect()
+    }
+}
+
+fn put_record(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+    match code {
+        op::PING | op::WHO_AM_I | op::CLOSE_SESSION => {}
+        op::AUTH => put_digest(out, words.text(rng), b"guess"),
+        op::SASL => out.put_bytes(words.text(rng)),
+        op::MULTI => {
+            let codes = [op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
+            put_multi(&codes, rng, words, out);
+        }
+        op::MULTI_READ => put_multi(&[op::GET_DATA, op::GET_CHILDREN], rng, words, out),
+        op::RECONFIG => {
+            let leaving = words.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
+            out.put_nullable(rng.chance(0.3).then_some(b"server.9=127.0.0.1:1:2:observer;3"));
+            out.put_bytes(leaving.as_bytes());
+            out.put_nullable(None);
+            out.put_i64(-1);
+        }
+        op::SET_WATCHES | op::SET_WATCHES2 => {
+            out.put_i64(if rng.chance(0.5) { 0 } else { words.number(rng) as i64 });
+            for _ in 0..if code == op::SET_WATCHES { 3 } else { 5 } {
+                let paths = words.list(rng, 2, path);
+                out.put_i32(paths.len() as i32);
+                paths.iter().for_each(|path| out.put_bytes(path));
+            }
+        }
+        _ => {
+            out.put_bytes(&path(rng, words));
+            put_after_path(code, rng, words, out);
+        }
+    }
+}
+
+fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+    let version = *rng.pick(&[-1, -1, -1, 0, 1]);
+    match code {
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
+            out.put_bytes(words.text(rng));
+            put_acl(rng, words, out);
+            out.put_i32(match code {
+                op::CREATE_CONTAINER => 4,
+                op::CREATE_TTL => rng.between(5, 6) as i32,
+                _ => rng.below(4) as i32,
+            });
+            if code == op::CREATE_TTL {
+                out.put_i64(rng.between(1, 60_000) as i64);
+            }
+        }
+        op::DELETE | op::CHECK => out.put_i32(version),
+        op::SET_DATA => {
+            out.put_bytes(words.text(rng));
+            out.put_i32(version);
+        }
+        op::SET_ACL => {
+            put_acl(rng, words, out);
+            out.put_i32(version);
+        }
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => out.put_bool(rng.chance(0.5)),
+        op::ADD_WATCH => out.put_i32(rng.below(2) as i32),
+        op::CHECK_WATCHES | op::REMOVE_WATCHES => out.put_i32(rng.between(1, 5) as i32),
+        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {}
+        // An operation without a line above: zeros are valid numbers, flags, strings and vectors.
+        _ => out.extend_from_slice(&[0; 32]),
+    }
+}
+
+fn put_multi(codes: &[i32], rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+    let put_head = |out: &mut Vec<u8>, code| {
+        out.put_i32(code);
+        out.put_bool(code == op::ERROR);
+        out.put_i32(-1);
+    };
+    words.list(rng, 3, |rng, words| {
+        let code = *rng.pick(codes);
+        put_head(out, code);
+        put_record(code, rng, words, out);
+    });
+    put_head(out, op::ERROR);
+}
+
+fn put_digest(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {
+    out.put_i32(0);
+    out.put_bytes(b"digest");
+    out.put_bytes(&[name, b":", password].concat());
+}
+
+fn put_acl(rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+    let mut entries = words.list(rng, 1, |rng, words| {
+        let permissions = rng.between(1, ALL_PERMISSIONS as u64) as i32;
+        match rng.below(4) {
+            0 => (permissions, "auth", Vec::new()),
+            1 => (permissions, "ip", format!("10.0.{}.0/24", words.number(rng) % 256).into_bytes()),
+            _ => (permissions, "digest", [words.text(rng), b":hash"].concat()),
+        }
+    });
+    if rng.chance(0.9) {
+        entries.push((ALL_PERMISSIONS, "world", b"anyone".to_vec()));
+    }
+    out.put_i32(entries.len() as i32);
+    for (permissions, scheme, id) in entries {
+        out.put_i32(permissions);
+        out.put_bytes(scheme.as_bytes());
+        out.put_bytes(&id);
+    }
+}
+
+/// A word as an absolute path, or the parent or a child of that path.
+fn path(rng: &mut Rng, words: &Words) -> Vec<u8> {
+    let parts = |rng: &mut Rng| words.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
+    let mut all: Vec<&[u8]> = parts(rng).collect();
+    match rng.below(6) {
+        0 => drop(all.pop()),
+        1 => all.extend(parts(rng).next_back()),
+        _ => {}
+    }
+    [b"/", &all.join(&b'/')[..]].concat()
+}
