@@ -15,6 +15,7 @@ pub mod rights;
 mod rng;
 mod span;
 pub mod sum;
+pub mod work;
 
 pub use block::{Block, BlockMut, PAGE};
 pub use build::Build;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use images::Replay;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
-use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin};
+use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
 use quorate_journal::parcel::Base;
 use quorate_journal::{Batch, flag};
 use quorate_realms::kv::ops::Alarm;
@@ -26,7 +26,7 @@ use crate::reads_after::ReadsAfter;
 use crate::snapshots::{Loading, Saving};
 
 /// Commands applied in one turn: half a millisecond of small writes.
-pub const COMMANDS_PER_TURN: usize = 1024;
+pub const COMMANDS_PER_TURN: usize = work::TURN / work::COMMAND;
 /// A page that is copied for a command, since a snapshot still needs it, counts as so many more commands.
 pub const COMMANDS_PER_COPY: usize = 2;
 /// A batch of this many bytes takes some twenty microseconds to apply.
@@ -56,6 +56,7 @@ pub struct Apply {
     at: Cursor,
     /// Copied pages that are already charged to a turn's budget.
     copied: u64,
+    work: usize,
     applied: Index,
     /// By lane: local reads that wait for a write that is not applied yet.
     reads_after: Vec<ReadsAfter>,
@@ -133,6 +134,7 @@ impl Apply {
             queue: VecDeque::new(),
             at: Cursor::default(),
             copied: 0,
+            work: 0,
             applied: base.index,
             reads_after,
             parted: false,
@@ -163,11 +165,6 @@ impl Apply {
             standing: Arc::default(),
             witnessed: None,
         }
-    }
-
-    /// How many records a turn may look at for reads.
-    pub fn set_read_visits(&mut self, visits: usize) {
-        self.reads.visits = visits;
     }
 
     pub fn machine(&self) -> &Machine {
@@ -289,6 +286,7 @@ impl Apply {
             if !self.machine.is_torn() {
                 self.answer_waiting();
             }
+            self.count_reads();
             due_at = self.propose_due();
         }
         self.save_some(now);
@@ -410,6 +408,7 @@ impl Apply {
             }
             self.hand_out(batch.index());
         }
+        self.work += (COMMANDS_PER_TURN - budget) * work::COMMAND;
         if self.applied > before {
             let (own, size) = (std::mem::take(&mut self.own), self.machine.weigh());
             self.lanes.order.0.post(ApplyOut::Applied { index: self.applied, own, size });

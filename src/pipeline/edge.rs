@@ -162,6 +162,11 @@ impl Edge {
         self.connections.pending.issued + self.connections.counters.accepted.read() + self.taken
     }
 
+    /// All work that this stage has counted, in the unit of `quorate_base::work`.
+    pub fn work(&self) -> usize {
+        self.connections.work
+    }
+
     /// Whether a client waits for an answer.
     pub fn is_waited_for(&self) -> bool {
         self.connections.pending.writing().0 + self.connections.pending.reading() > 0

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
 use regex::{Captures, Error, Regex, RegexBuilder};
 
 /// The maximum length of a pattern, in bytes.
@@ -45,6 +46,9 @@ thread_local! {
 
 /// Compiles a pattern or finds it in the cache. The error text is meant for the client.
 pub fn compile(text: &str) -> Compiled {
+    if planted::is(Bug::UnboundedPatterns) {
+        return Regex::new(text).map(|built| Pattern(built.into())).map_err(|why| why.to_string());
+    }
     if text.len() > TEXT_MAX {
         return Err(TOO_LARGE.into());
     }

@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use quorate_base::planted::{self, Bug};
+
 use super::Malformed;
 use super::hpack::Decoder;
 use super::http2::{
@@ -337,6 +339,9 @@ impl<C> Server<C> {
     /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `extra_max` cannot rule
     /// that out.
     fn set_windows(&mut self, value: i64) -> Result<(), Fault> {
+        if planted::is(Bug::WindowPerStream) {
+            self.extra_max = self.streams.iter().fold(0, |most, stream| most.max(stream.extra));
+        }
         let most = i64::from(WINDOW_MAX);
         if value <= most && value + self.extra_max > most {
             self.searches += 1;

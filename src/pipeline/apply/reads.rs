@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, Weak};
 
-use quorate_base::Index;
 use quorate_base::planted::{self, Bug};
+use quorate_base::{Index, work};
 use quorate_realms::tree::Picture;
 use quorate_realms::{Flow, Mark, reply};
 use quorate_state::RealmId;
@@ -15,7 +15,7 @@ use crate::parcel::{Answers, EdgeOut, Reads};
 use crate::reads_after::ReadsAfter;
 
 /// Records that one turn looks at for reads: half a millisecond of them.
-pub const VISITS: usize = 5_000;
+pub const VISITS: usize = work::RECORDS_PER_TURN;
 /// The most pictures of the tree that edges have at a time: each keeps old pages in memory. Beyond, writes wait for long reads.
 const PICTURES_MAX: usize = 64;
 /// Bytes of answers that go to an edge together, unless the last one is longer.
@@ -69,6 +69,20 @@ impl Apply {
     /// Whether local reads may be answered: all that this node knew to be decided when it started is applied.
     pub(super) fn is_open(&self) -> bool {
         self.applied >= self.reads.opens_at
+    }
+
+    /// How many records a turn may look at for reads.
+    pub fn set_read_visits(&mut self, visits: usize) {
+        self.reads.visits = visits;
+    }
+
+    /// All work that this stage has counted, in the unit of `quorate_base::work`.
+    pub fn work(&self) -> usize {
+        self.work
+    }
+
+    pub(super) fn count_reads(&mut self) {
+        self.work += self.reads.visits.saturating_sub(self.reads.mark.visits) * work::RECORD;
     }
 
     pub(super) fn begin_reads(&mut self) {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use list::Listing;
 use quorate_base::ports::Net;
-use quorate_base::{ConnId, Nanos, Origin};
+use quorate_base::{ConnId, Nanos, Origin, work};
 use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, place};
 use quorate_observe::Seldom;
 use unsent::Unsent;
@@ -24,10 +24,6 @@ use crate::edge::counters::Counters;
 use crate::edge::doors::Accepted;
 use crate::edge::limits::Limits;
 use crate::edge::roster::Roster;
-
-/// The output that one turn writes, where each call of a session counts as `VISIT` bytes: half a millisecond of work.
-const TURN_BYTES: usize = 1 << 20;
-const VISIT: usize = 256;
 
 /// Why input is kept although it may contain complete frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,8 +105,9 @@ pub(super) struct Connections {
     behind: usize,
     unsent: Unsent,
     seldom: Seldom<&'static str>,
-    /// Work that is left for this turn: see `begin_turn`.
-    left: usize,
+    /// All work so far, in the unit of `quorate_base::work`, and the amount at which this turn has used its budget.
+    pub(super) work: usize,
+    turn_end: usize,
     /// The longest call of this round, in bytes written, and its connection.
     longest: (Nanos, usize, ConnId),
 }
@@ -146,27 +143,28 @@ impl Connections {
             behind: 0,
             unsent: Unsent::new(limits.out_all_bytes, limits.connections),
             seldom: Seldom::default(),
-            left: TURN_BYTES,
+            work: 0,
+            turn_end: work::TURN,
             longest: (Nanos(0), 0, ConnId { slot: 0, generation: 0 }),
         }
     }
 
     pub(super) fn begin_turn(&mut self, now: Nanos) {
         self.now = now;
-        self.left = TURN_BYTES;
+        self.turn_end = self.work + work::TURN;
         self.seldom.due(now, |text, left_out| tracing::warn!("{left_out} more like it in a minute: {text}"));
     }
 
     /// Counts one more step of work. Returns false if the turn has done enough.
     pub(super) fn step(&mut self, bytes: usize) -> bool {
-        let has_time = self.left > 0;
-        self.left = self.left.saturating_sub(VISIT + bytes);
+        let has_time = !self.is_tired();
+        self.work += work::CALL + bytes;
         has_time
     }
 
     /// Whether this turn has passed on as much to sessions as a turn may.
     pub(super) fn is_tired(&self) -> bool {
-        self.left == 0
+        self.work >= self.turn_end
     }
 
     /// Whether a session may now want input that was kept for it.
@@ -275,7 +273,7 @@ impl Connections {
         let result = f(session, &mut cx);
         connection.issued = connection.issued.saturating_add((self.pending.issued - issued) as u32);
         let work = connection.link.unsent() - before + std::mem::take(&mut self.pending.spent);
-        self.left = self.left.saturating_sub(VISIT + work);
+        self.work += work::CALL + work;
         if work >= self.longest.1 || self.longest.0 != self.now {
             self.longest = (self.now, work, conn);
         }

@@ -2,6 +2,8 @@
 
 use std::ops::Bound;
 
+use quorate_base::planted::{self, Bug};
+
 use super::auth::{ITSELF, Permission};
 use super::lease::attached;
 use super::ops::{
@@ -126,7 +128,7 @@ pub(super) struct Leases {
 impl Leases {
     fn add(&mut self, lease: u64) {
         // Most transactions name the same lease in all their steps.
-        if lease != 0 && self.all.last() != Some(&lease) {
+        if lease != 0 && (self.all.last() != Some(&lease) || planted::is(Bug::LeaseCheckPerPut)) {
             self.all.push(lease);
         }
     }
@@ -208,6 +210,15 @@ impl Kv {
 
     /// A user may change a lease only with write access to all its keys, since they end with it.
     fn may_touch(&self, rights: &Rights, leases: &mut Leases, visits: &mut usize) -> Result<Flow, Status> {
+        while let Some(lease) = leases.all.pop_if(|_| planted::is(Bug::LeaseCheckPerPut)) {
+            let start = lease.to_be_bytes();
+            let keys =
+                self.store.tables[ATTACHED].ascend(Bound::Included(&start)).map(|(key, _)| key.to_vec());
+            check(
+                keys.take_while(|key| key.starts_with(&start))
+                    .all(|key| covers(&rights.write, &key[8..], &[])),
+            )?;
+        }
         if !leases.are_known {
             leases.are_known = true;
             leases.all.sort_unstable();
