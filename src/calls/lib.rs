@@ -3,6 +3,7 @@
 
 pub mod consul;
 pub mod dns;
+pub mod native;
 pub mod zk;
 
 use quorate_base::Rng;
@@ -83,4 +84,23 @@ pub trait RandomClient {
 
     /// The names of all calls that it may draw.
     fn names(&self) -> Vec<String>;
+
+    /// Counts the responses on the current connection.
+    fn answers(&self) -> Answers {
+        Answers::default()
+    }
+}
+
+/// How many calls the server has carried out, and how many it has answered with an error.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Answers {
+    pub accepted: u64,
+    pub refused: u64,
+}
+
+impl Answers {
+    pub fn count(&mut self, is_accepted: bool) {
+        self.accepted += u64::from(is_accepted);
+        self.refused += u64::from(!is_accepted);
+    }
 }
