@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, Ended, NetEvent};
-use quorate_doors::consul::archive::{Back, Reader};
+use quorate_doors::consul::archive::{Importer, Reader};
 use quorate_doors::consul::{Config, Consul, LISTENER};
 use quorate_doors::{Doors, consul_dns};
 use quorate_pipeline::edge::rig::conn;
@@ -310,16 +310,16 @@ pub fn snapshot(rng: &mut Rng) -> bool {
         spoil(rng, &mut archive);
     }
     let (mut reader, mut import) =
-        (Reader::new(Back::new(vec!["node-1".into()], false, true)), Import::default());
+        (Reader::new(Importer::new(vec!["node-1".into()], false, true)), Import::default());
     for part in archive.chunks(rng.between(1, 8000) as usize) {
         let taken = reader.take(part);
-        reader.back.chunk(1).into_iter().for_each(|ops| import.take(&ops));
+        reader.importer.chunk(1).into_iter().for_each(|ops| import.take(&ops));
         if taken.is_err() {
             break;
         }
     }
     let is_sound = reader.check().is_ok();
     // Also for archives with wrong checksums: the import must be safe without them.
-    drop(import.finish(reader.back.last_index));
+    drop(import.finish(reader.importer.last_index));
     is_sound
 }

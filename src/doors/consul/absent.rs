@@ -5,29 +5,31 @@ use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::key;
 use quorate_realms::catalog::topics::Notice;
 
-use super::Scene;
-use super::catalog::decode;
-use super::ops::{Finish, Ops};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
+use crate::context::Context;
+use crate::ops::{Ops, WriteResult};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::decode;
 
-pub fn mesh(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    Err(Refused::new(500, "Connect must be enabled in order to use this endpoint").into())
+pub fn mesh(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    Err(Refused::new(500, "Connect must be enabled in order to use this endpoint"))
 }
 
 /// Returns an empty list. A blocking query on it waits until its timeout.
-pub fn nothing(asked: &Asked, _: &Scene<'_>, _: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.since(asked, 1, &[])?;
+pub fn nothing(request: &Request, _: &Context<'_>, _: &State, reply: &mut Reply) -> ReadResult {
+    ready!(reply.block_on(request, 1, &[]));
     reply.body.extend_from_slice(b"[]");
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Lists a service's mesh instances, of which there are none. Blocking queries follow the service's index.
-pub fn in_mesh(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let name = asked.name("Missing service name")?;
-    reply.since(asked, state.service_changed(name), &[Notice::Service(&key(&[name]))])?;
+pub fn in_mesh(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let name = request.name("Missing service name")?;
+    ready!(reply.block_on(request, state.service_changed(name), &[Notice::Service(&key(&[name]))]));
     reply.body.extend_from_slice(b"[]");
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// The kinds of configuration entries. All of them configure the mesh.
@@ -44,41 +46,40 @@ const KINDS: &[&str] = &[
     "exported-services",
 ];
 
-pub fn entries(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let path = std::str::from_utf8(asked.key()).unwrap_or_default();
+pub fn entries(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let path = std::str::from_utf8(request.key()).unwrap_or_default();
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     if !kind.is_empty() && !KINDS.contains(&kind) {
-        return Err(Refused::new(500, format!("invalid config entry kind: {kind}")).into());
+        return Err(Refused::new(500, format!("invalid config entry kind: {kind}")));
     }
     if !name.is_empty() {
-        reply.since(asked, 1, &[])?;
-        return Err(Refused::new(404, format!("Config entry not found for {kind:?} / {name:?}")).into());
+        ready!(reply.block_on(request, 1, &[]));
+        return Err(Refused::new(404, format!("Config entry not found for {kind:?} / {name:?}")));
     }
-    nothing(asked, scene, state, reply)
+    nothing(request, context, state, reply)
 }
 
-pub fn put_entry(asked: &Asked, _: &Scene<'_>, _: &mut Ops) -> Result<Finish, Stopped> {
-    decode(&asked.body)?;
-    let text = "configuration entries are not kept: they configure a service mesh, and there is none here";
-    Err(Refused::new(500, text).into())
+pub fn put_entry(request: &Request, _: &Context<'_>, _: &mut Ops) -> WriteResult {
+    decode(&request.body)?;
+    let text = "configuration entries are not supported, because this server has no service mesh";
+    Err(Refused::new(500, text))
 }
 
-pub fn delete_entry(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn delete_entry(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     reply.body.extend_from_slice(b"{}");
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn chain(asked: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    let name = String::from_utf8_lossy(asked.key()).into_owned();
-    Err(Refused::new(404, format!("there is no discovery chain for {name:?}: there is no service mesh"))
-        .into())
+pub fn chain(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    let name = String::from_utf8_lossy(request.key()).into_owned();
+    Err(Refused::new(404, format!("there is no discovery chain for {name:?}: there is no service mesh")))
 }
 
-pub fn peer(asked: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    let name = String::from_utf8_lossy(asked.key()).into_owned();
-    Err(Refused::new(404, format!("Peering not found for {name:?}")).into())
+pub fn peer(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    let name = String::from_utf8_lossy(request.key()).into_owned();
+    Err(Refused::new(404, format!("Peering not found for {name:?}")))
 }
 
-pub fn no_peering(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    Err(Refused::new(500, "peering is disabled").into())
+pub fn no_peering(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    Err(Refused::new(500, "peering is disabled"))
 }

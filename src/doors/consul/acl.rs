@@ -1,7 +1,5 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use quorate_base::date;
 use quorate_realms::catalog::fields::Fields;
 use quorate_realms::catalog::grants::Kind;
@@ -9,21 +7,20 @@ use quorate_realms::catalog::ops::{Found, Op, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{NO_TOKEN, State, uuid};
-use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value, json};
 
-use super::identities::of_identities;
-use super::json::{Object, put_list, put_value};
-use super::ops::{Finish, Ops, Written};
-use super::policies::compile;
-use super::records::fields;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::shapes::{self, Field};
-use super::{Scene, sessions};
-
-/// Shown in place of a secret to callers who may not write ACLs.
-pub const HIDDEN: &str = "<hidden>";
+use crate::config::{DATACENTER, Guard};
+use crate::context::Context;
+use crate::identities::identity_rules;
+use crate::json::{Object, put_list, put_value};
+use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::policies::compile;
+use crate::progress::{Progress, ReadResult, ready};
+use crate::records::{HIDDEN, fields, parse_uuid};
+use crate::refusal::{Refused, bad};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, hashed_body};
 
 fn word(kind: Kind) -> &'static str {
     ["policy", "role", "token"][kind as usize]
@@ -59,20 +56,20 @@ pub fn put(out: &mut Vec<u8>, kind: Kind, id: &Id, grant: &Grant<'_>, names: &[u
     object.end();
 }
 
-fn since(asked: &Asked, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.since(asked, state.changed(Topic::Grants), &[Notice::Topic(Topic::Grants as u8)])
+fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
+    reply.block_on(request, state.changed(Topic::Grants), &[Notice::Topic(Topic::Grants as u8)])
 }
 
 /// Lists the policies, roles or tokens that match the parameters `policy`, `role`, `authmethod` and `servicename`.
 fn list(
     kind: Kind,
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     reply: &mut Reply,
-) -> Result<(), Stopped> {
-    since(asked, state, reply)?;
-    let given = |name| asked.param(name).filter(|value| !value.is_empty());
+) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    let given = |name| request.param(name).filter(|value| !value.is_empty());
     let linked = |name, ids: &[u8]| {
         given(name).is_none_or(|id| ids.as_chunks().0.iter().any(|linked| uuid(linked) == *id))
     };
@@ -86,7 +83,7 @@ fn list(
                 identities.as_array().is_some_and(|all| all.iter().any(|one| one["ServiceName"] == name))
             })
     };
-    let shows_secret = scene.sees_secrets();
+    let shows_secret = context.can_read_secrets();
     let mut all: Vec<_> = state.grants(kind).filter(|(_, grant)| is_asked(grant)).collect();
     if kind != Kind::Token {
         all.sort_by_key(|(_, grant)| grant.name);
@@ -103,49 +100,49 @@ fn list(
         let shown = if body.is_empty() { grant.body } else { &body[1..body.len() - 1] };
         put(out, kind, &id, &Grant { body: shown, ..grant }, &state.names_in(&grant), shows_secret);
     });
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn tokens(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    list(Kind::Token, asked, scene, state, reply)
+pub fn tokens(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    list(Kind::Token, request, context, state, reply)
 }
 
-pub fn policies(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    list(Kind::Policy, asked, scene, state, reply)
+pub fn policies(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    list(Kind::Policy, request, context, state, reply)
 }
 
-pub fn roles(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    list(Kind::Role, asked, scene, state, reply)
+pub fn roles(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    list(Kind::Role, request, context, state, reply)
 }
 
 /// Returns the policy, role or token that the path selects, by id or by `name/NAME`.
 fn show(
     kind: Kind,
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     reply: &mut Reply,
-) -> Result<(), Stopped> {
-    let name = asked.name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?;
-    since(asked, state, reply)?;
+) -> ReadResult {
+    let name = request.name(["Missing policy ID", "Missing role ID", "Missing token ID"][kind as usize])?;
+    ready!(block_on(request, state, reply));
     let id = match name.strip_prefix("name/").filter(|_| kind != Kind::Token) {
         Some(name) => state.grant_named(kind, name),
-        None => sessions::parse(name),
+        None => parse_uuid(name),
     };
     let Some((id, grant)) = id.and_then(|id| Some((id, state.grant(kind, &id)?))) else {
         let text = format!("Requested {} does not exist: {NO_TOKEN}", word(kind));
-        return Err(Refused::new(404, text).into());
+        return Err(Refused::new(404, text));
     };
-    put(&mut reply.body, kind, &id, &grant, &state.names_in(&grant), scene.sees_secrets());
-    if kind == Kind::Token && asked.has("expanded") {
+    put(&mut reply.body, kind, &id, &grant, &state.names_in(&grant), context.can_read_secrets());
+    if kind == Kind::Token && request.has("expanded") {
         reply.body.pop();
-        put_expanded(&mut reply.body, scene, state, &grant);
+        put_expanded(&mut reply.body, context, state, &grant);
     }
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Appends the extra fields of a token that `?expanded` requests.
-fn put_expanded(out: &mut Vec<u8>, scene: &Scene<'_>, state: &State, token: &Grant<'_>) {
+fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: &Grant<'_>) {
     let roles: Vec<_> =
         token.all_roles().filter_map(|id| Some((*id, state.grant(Kind::Role, id)?))).collect();
     let mut policies: Vec<&Id> = roles.iter().flat_map(|(_, role)| role.all_policies()).collect();
@@ -160,49 +157,35 @@ fn put_expanded(out: &mut Vec<u8>, scene: &Scene<'_>, state: &State, token: &Gra
     put_all(out, Kind::Policy, policies.collect());
     out.extend_from_slice(b",\"ExpandedRoles\":");
     put_all(out, Kind::Role, roles);
-    let usual = if scene.config.guard == super::rights::Guard::Allow { "allow" } else { "deny" };
+    let default = if context.config.guard == Guard::Allow { "allow" } else { "deny" };
     let rest = json!({
-        "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": usual,
-        "AgentACLDownPolicy": "extend-cache", "ResolvedByAgent": scene.own_name(),
+        "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": default,
+        "AgentACLDownPolicy": "extend-cache", "ResolvedByAgent": context.own_name(),
     });
     out.push(b',');
     out.extend_from_slice(&rest.to_string().as_bytes()[1..]);
 }
 
-pub fn token(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    show(Kind::Token, asked, scene, state, reply)
+pub fn token(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    show(Kind::Token, request, context, state, reply)
 }
 
-pub fn policy(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    show(Kind::Policy, asked, scene, state, reply)
+pub fn policy(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    show(Kind::Policy, request, context, state, reply)
 }
 
-pub fn role(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    show(Kind::Role, asked, scene, state, reply)
+pub fn role(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    show(Kind::Role, request, context, state, reply)
 }
 
 /// Returns the caller's own token. This needs no permission.
-pub fn myself(asked: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    since(asked, state, reply)?;
-    let id = state.grant_named(Kind::Token, &asked.token);
+pub fn read_self(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    let id = state.grant_named(Kind::Token, &request.token);
     let found = id.and_then(|id| Some((id, state.grant(Kind::Token, &id)?)));
     let (id, token) = found.ok_or(Refused::new(403, NO_TOKEN))?;
     put(&mut reply.body, Kind::Token, &id, &token, &state.names_in(&token), true);
-    Ok(())
-}
-
-/// Builds a record's body and appends a `Hash` field that covers the body and `more`.
-pub fn hashed(shape: &'static [Field], object: &Value, more: &[&[u8]]) -> Result<String, String> {
-    let mut body = shapes::body(shape, object.as_object().unwrap_or(&Map::new()))?;
-    let mut hash = Context::new(&SHA256);
-    hash.update(body.as_bytes());
-    more.iter().for_each(|part| hash.update(part));
-    body += &format!(",\"Hash\":\"{}\"", STANDARD.encode(hash.finish()));
-    Ok(body)
-}
-
-pub fn bad(why: impl Into<String>) -> Refused {
-    Refused::new(500, why.into())
+    Ok(Progress::Done)
 }
 
 /// Resolves the links in the field `name`, given by id or by name, to their concatenated ids.
@@ -215,7 +198,7 @@ pub fn links(state: &State, kind: Kind, object: &Value, name: &str) -> Result<Ve
         let (id, name) = (text("ID")?, text("Name")?);
         let found = match id {
             "" => state.grant_named(kind, name),
-            id => sessions::parse(id).filter(|id| state.grant(kind, id).is_some()),
+            id => parse_uuid(id).filter(|id| state.grant(kind, id).is_some()),
         };
         let missing = || match id {
             "" => bad(format!("No such ACL {} with name {name:?}", word(kind))),
@@ -230,43 +213,48 @@ pub fn links(state: &State, kind: Kind, object: &Value, name: &str) -> Result<Ve
 }
 
 /// Parses the JSON body and the id in the path. A request without an id creates a new record.
-pub fn asked_for(asked: &Asked, kind: Kind) -> Result<(Value, Option<Id>), Refused> {
+pub fn parse_request(request: &Request, kind: Kind) -> Result<(Value, Option<Id>), Refused> {
     let titled = ["Policy", "Role", "Token"][kind as usize];
-    let object = match serde_json::from_slice(&asked.body) {
+    let object = match serde_json::from_slice(&request.body) {
         Ok(object @ Value::Object(_)) => object,
-        Ok(_) => return Err(Refused::new(400, format!("{titled} decoding failed: it is no object"))),
+        Ok(_) => {
+            return Err(Refused::new(
+                400,
+                format!("{titled} decoding failed: the body is not a JSON object"),
+            ));
+        }
         Err(why) => return Err(Refused::new(400, format!("{titled} decoding failed: {why}"))),
     };
     let of_id = if kind == Kind::Token { "AccessorID" } else { "ID" };
-    let said = shapes::text(object.as_object().expect("it is one"), of_id).map_err(bad)?;
-    let path = String::from_utf8_lossy(asked.key());
+    let given = shapes::text(object.as_object().expect("the value is an object"), of_id).map_err(bad)?;
+    let path = String::from_utf8_lossy(request.key());
     if path.is_empty() {
         return match kind {
             Kind::Token => Ok((object, None)),
-            _ if said.is_empty() => Ok((object, None)),
+            _ if given.is_empty() => Ok((object, None)),
             _ => {
                 let text = format!("Cannot specify the ID when creating a new {}", word(kind));
                 Err(Refused::new(400, text))
             }
         };
     }
-    if !said.is_empty() && said != path {
+    if !given.is_empty() && given != path {
         let what = if kind == Kind::Token { "Token Accessor" } else { titled };
         return Err(Refused::new(400, format!("{what} ID in URL and payload do not match")));
     }
-    let id = sessions::parse(&path).ok_or_else(|| bad(format!("{titled} ID invalid UUID")))?;
+    let id = parse_uuid(&path).ok_or_else(|| bad(format!("{titled} ID invalid UUID")))?;
     Ok((object, Some(id)))
 }
 
 /// Responds with the created or updated record.
-pub fn shown(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("")?;
-    match Found::take(&mut Fields(written.body)) {
-        Some(Found::Grant(kind, id, grant, names)) if written.done => {
+pub fn shown(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("")?;
+    match Found::take(&mut Fields(applied.body)) {
+        Some(Found::Grant(kind, id, grant, names)) if applied.done => {
             put(&mut reply.body, kind, &id, &grant, names, true);
             Ok(())
         }
-        _ => Err(bad("somebody else has changed it, or taken its name, at the same time; try again")),
+        _ => Err(bad("a concurrent request changed this record or took its name; try again")),
     }
 }
 
@@ -274,7 +262,7 @@ fn check_name(kind: Kind, name: &str) -> Result<(), &'static str> {
     let is_plain =
         |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     match (kind, name.split_once('/')) {
-        (Kind::Policy, _) if name.len() > 128 => Err("It has at most 128 characters"),
+        (Kind::Policy, _) if name.len() > 128 => Err("The maximum length is 128 characters"),
         (Kind::Policy, Some(("" | "builtin", _))) => Err("Names cannot be prefixed with '/' or 'builtin/'"),
         (Kind::Policy, Some((first, second))) if is_plain(first) && is_plain(second) => Ok(()),
         (_, None) if is_plain(name) && name.len() <= 256 => Ok(()),
@@ -284,9 +272,9 @@ fn check_name(kind: Kind, name: &str) -> Result<(), &'static str> {
 }
 
 /// Creates or updates a policy or a role.
-fn put_named(kind: Kind, asked: &Asked, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let (object, id) = asked_for(asked, kind)?;
-    let fields = object.as_object().expect("it is one");
+fn put_named(kind: Kind, request: &Request, state: &State, ops: &mut Ops) -> WriteResult {
+    let (object, id) = parse_request(request, kind)?;
+    let fields = object.as_object().expect("the value is an object");
     let titled = if kind == Kind::Policy { "Policy" } else { "Role" };
     let name = shapes::text(fields, "Name").map_err(bad)?;
     let old = id.map(|id| {
@@ -294,41 +282,41 @@ fn put_named(kind: Kind, asked: &Asked, state: &State, ops: &mut Ops) -> Result<
     });
     let old = old.transpose()?;
     if name.is_empty() {
-        return Err(bad(format!("Invalid {titled}: no Name is set")).into());
+        return Err(bad(format!("Invalid {titled}: no Name is set")));
     }
     let is_kept = old.is_some_and(|old| old.name == name);
     if !is_kept {
         check_name(kind, name).map_err(|why| bad(format!("Invalid {titled}: invalid Name. {why}")))?;
     }
     if !is_kept && state.grant_named(kind, name).is_some() {
-        return Err(bad(format!("Invalid {titled}: A {titled} with Name {name:?} already exists")).into());
+        return Err(bad(format!("Invalid {titled}: A {titled} with Name {name:?} already exists")));
     }
     let (shape, rules, policies) = match kind {
         Kind::Policy => (shapes::POLICY, compile(shapes::text(fields, "Rules").map_err(bad)?), Vec::new()),
         _ => {
             let policies = links(state, Kind::Policy, &object, "Policies")?;
-            (shapes::ROLE, of_identities(fields, "role"), policies)
+            (shapes::ROLE, identity_rules(fields, "role"), policies)
         }
     };
     let mut rules = rules.map_err(bad)?;
     let places = shapes::texts(fields, "Datacenters").map_err(bad)?.unwrap_or_default();
-    if !places.is_empty() && !places.contains(&super::DATACENTER) {
+    if !places.is_empty() && !places.contains(&DATACENTER) {
         rules.clear(); // The policy applies only to other datacenters.
     }
     if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
-        return Err(bad(format!("Changing the Rules for the builtin {name} policy is not permitted")).into());
+        return Err(bad(format!("Changing the Rules for the builtin {name} policy is not permitted")));
     }
-    let body = hashed(shape, &object, &[name.as_bytes(), &policies]).map_err(bad)?;
+    let body = hashed_body(shape, &object, &[name.as_bytes(), &policies]).map_err(bad)?;
     let grant = Grant { name, rules: &rules, policies: &policies, body: &body, ..Grant::default() };
     let verb = if id.is_some() { Verb::Set } else { Verb::Cas };
     ops.push(&Op::Grant(verb, kind, id.unwrap_or(ops.fresh), grant));
-    Ok(shown)
+    Ok(Plan::Commit(shown))
 }
 
-pub fn put_policy(asked: &Asked, _: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    put_named(Kind::Policy, asked, state, ops)
+pub fn put_policy(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    put_named(Kind::Policy, request, state, ops)
 }
 
-pub fn put_role(asked: &Asked, _: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    put_named(Kind::Role, asked, state, ops)
+pub fn put_role(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    put_named(Kind::Role, request, state, ops)
 }

@@ -2,26 +2,25 @@
 
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::Coordinate;
+use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{SERVERS, State};
 use serde_json::{Map, Value};
 
-use super::catalog::decode;
-use super::json::{Object, put_list};
-use super::lists::Source;
-use super::ops::{Finish, Ops, say_nothing};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::rights::{Access, On};
-use super::{DATACENTER, Scene, shapes};
+use crate::config::DATACENTER;
+use crate::context::Context;
+use crate::json::{Object, put_list};
+use crate::lists::Source;
+use crate::ops::{Ops, Plan, WriteResult, respond_empty};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, decode};
 
 /// The number of dimensions that Consul's agents use.
 const DIMENSIONS: usize = 8;
-
-/// A server's coordinate until a client updates it.
-pub const ORIGIN: &str =
-    r#""Segment":"","Coord":{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#;
 
 /// A Vivaldi coordinate. The height models the latency of the node's access link.
 struct Point {
@@ -84,22 +83,22 @@ impl Near {
 
 /// Sorts the list by distance from the node in the `near` parameter. `_agent` means the client's host.
 pub fn sort(
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     source: &Source<'_>,
     reply: &mut Reply,
-) -> Result<(), Stopped> {
-    let Some(mut node) = asked.param("near").filter(|node| !node.is_empty()) else { return Ok(()) };
+) -> Progress {
+    let Some(mut node) = request.param("near").filter(|node| !node.is_empty()) else { return Progress::Done };
     if node == "_agent" {
-        node = scene.host(asked.from(), state).name.into();
+        node = context.host(request.from(), state).name.into();
     }
-    let Some(near) = Near::new(state, &node) else { return Ok(()) };
+    let Some(near) = Near::new(state, &node) else { return Progress::Done };
     reply.sort(source, |place| Some((near.distance(state, source.node(place)), 0)))
 }
 
-fn since(asked: &Asked, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.since(asked, state.changed(Topic::Coordinates), &[Notice::Topic(Topic::Coordinates as u8)])
+fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
+    reply.block_on(request, state.changed(Topic::Coordinates), &[Notice::Topic(Topic::Coordinates as u8)])
 }
 
 fn put(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
@@ -110,31 +109,31 @@ fn put(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
 }
 
 /// Whether the request selects the default network segment, which is the only one.
-fn is_meant(asked: &Asked) -> bool {
-    asked.param("segment").is_none_or(|segment| segment.is_empty())
+fn is_selected(request: &Request) -> bool {
+    request.param("segment").is_none_or(|segment| segment.is_empty())
 }
 
-pub fn nodes(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    since(asked, state, reply)?;
-    reply.list(asked, &[], &Source::named(state, Place::Coordinates, &[]), |rows, _, record| {
-        let found =
-            Coordinate::open(record).filter(|found| is_meant(asked) && scene.sees(On::Node, found.node));
+pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    reply.list(request, &[], &Source::named(state, Place::Coordinates, &[]), |rows, _, record| {
+        let found = Coordinate::open(record)
+            .filter(|found| is_selected(request) && context.can_read(On::Node, found.node));
         found.iter().for_each(|found| rows.add(|out| put(out, found)));
     })
 }
 
-pub fn node(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let name = asked.name("Missing node name")?;
-    scene.needs(On::Node, Access::ToRead, name)?;
-    since(asked, state, reply)?;
-    match state.coordinate(name).filter(|_| is_meant(asked)) {
+pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let name = request.name("Missing node name")?;
+    context.needs(On::Node, Access::ToRead, name)?;
+    ready!(block_on(request, state, reply));
+    match state.coordinate(name).filter(|_| is_selected(request)) {
         Some(found) => put_list(&mut reply.body, [found], |out, found| put(out, &found)),
         None => reply.status = 404,
     }
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn datacenters(_: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn datacenters(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let mut object = Object::begin(&mut reply.body);
     object.text("Datacenter", DATACENTER);
     object.text("AreaID", "wan");
@@ -144,12 +143,12 @@ pub fn datacenters(_: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -
     object.end();
     reply.body.insert(0, b'[');
     reply.body.push(b']');
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn update(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stopped> {
-    put_coordinate(&decode(&asked.body)?, ops)?;
-    Ok(say_nothing)
+pub fn update(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    put_coordinate(&decode(&request.body)?, ops)?;
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// Appends the operation that updates a node's coordinate.

@@ -3,7 +3,10 @@
 use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
-use super::shapes::{self, nanos, shown};
+use crate::shapes::{self, nanos, shown};
+
+/// The maximum stored size of a check's output, in bytes.
+pub const OUTPUT_MAX: usize = 4096;
 
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN: u64 = 1_000_000_000;
@@ -35,7 +38,7 @@ pub struct Definition {
     pub probe: String,
 }
 
-fn is_said(value: &Value) -> bool {
+fn is_set(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.is_empty(),
         Value::Array(all) => !all.is_empty(),
@@ -51,8 +54,8 @@ impl Definition {
             nanos(value).map(|span| span.0).ok_or_else(|| format!("time: invalid duration {value}"))
         };
         let (interval, timeout, ttl) = (span("Interval")?, span("Timeout")?, span("TTL")?);
-        let probe = PROBES.iter().find(|(name, _)| is_said(shapes::get(object, name)));
-        let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_said(shapes::get(object, name)));
+        let probe = PROBES.iter().find(|(name, _)| is_set(shapes::get(object, name)));
+        let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(shapes::get(object, name)));
         let number = |name| shapes::get(object, name).as_u64().unwrap_or(0);
         let why = match (probe, is_alias) {
             _ if interval > 0 && ttl > 0 => "Interval and TTL cannot both be specified",
@@ -111,7 +114,7 @@ fn probe_of(object: &Map<String, Value>, kind: &str, interval: u64) -> Result<St
     if interval > 0 {
         object.insert("Interval".into(), shown(Nanos(interval.max(INTERVAL_MIN))).into());
     }
-    if !is_said(shapes::get(&object, "Args")) {
+    if !is_set(shapes::get(&object, "Args")) {
         object.insert("Args".into(), shapes::get(&object, "ScriptArgs").clone());
     }
     if shapes::get(&object, "H2PingUseTLS").is_null() {
@@ -137,7 +140,7 @@ mod tests {
         let probe = r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
         assert_eq!((http.kind, &http.probe[..]), ("http", probe));
         let docker = read(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
-        assert_eq!((docker.kind, &docker.probe[..]), ("docker", ""), "nobody could probe it");
+        assert_eq!((docker.kind, &docker.probe[..]), ("docker", ""), "Docker checks are not probed");
         for (bad, why) in [
             ("{}", "TTL must be > 0"),
             (r#"{"TCP":"a:1"}"#, "Interval must be > 0"),

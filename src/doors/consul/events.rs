@@ -4,16 +4,18 @@ use std::net::IpAddr;
 
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::{Event, Id};
+use quorate_realms::catalog::rules::On;
 use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{State, uuid};
 use quorate_wire::pattern;
 
-use super::Scene;
-use super::json::{Object, put_base64, put_list};
-use super::ops::{Finish, Ops, Written};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::rights::On;
+use crate::context::Context;
+use crate::json::{Object, put_base64, put_list};
+use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
 
 /// The maximum size of an event's name, payload and filters. This is the limit of Consul's gossip.
 const EVENT_MAX: usize = 512;
@@ -33,51 +35,51 @@ fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
 }
 
 /// Validates the request and calls `f` with the event that it describes.
-fn with_event<T>(asked: &Asked, id: &Id, f: impl FnOnce(&Event<'_>) -> T) -> Result<T, Stopped> {
-    let name = asked.name("Missing name")?;
-    let [node, service, tag] = ["node", "service", "tag"].map(|name| asked.param(name).unwrap_or_default());
+fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) -> Result<T, Refused> {
+    let name = request.name("Missing name")?;
+    let [node, service, tag] = ["node", "service", "tag"].map(|name| request.param(name).unwrap_or_default());
     if !tag.is_empty() && service.is_empty() {
-        return Err(Refused::new(400, "Cannot provide tag filter without service filter").into());
+        return Err(Refused::new(400, "Cannot provide tag filter without service filter"));
     }
-    let said = name.len() + asked.body.len() + node.len() + service.len() + tag.len();
-    if said > EVENT_MAX {
+    let size = name.len() + request.body.len() + node.len() + service.len() + tag.len();
+    if size > EVENT_MAX {
         let text = format!(
             "error broadcasting event: user event exceeds configured limit of {EVENT_MAX} bytes before encoding"
         );
-        return Err(Refused::new(500, text).into());
+        return Err(Refused::new(500, text));
     }
     for (kind, text) in [("node", &node), ("service", &service), ("tag", &tag)] {
         pattern::compile(text).map_err(|why| Refused::new(500, format!("Invalid {kind} filter: {why}")))?;
     }
     let mut body = br#""Payload":"#.to_vec();
-    match asked.body.is_empty() {
+    match request.body.is_empty() {
         true => body.extend_from_slice(b"null"),
-        false => put_base64(&mut body, &asked.body),
+        false => put_base64(&mut body, &request.body),
     }
     let body = std::str::from_utf8(&body).expect("JSON is text");
     let event = Event { id, name, node: &node, service: &service, tag: &tag, body, ..Event::default() };
     Ok(f(&event))
 }
 
-pub fn fire(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stopped> {
+pub fn fire(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let id = ops.fresh;
-    with_event(asked, &id, |event| ops.push(&Op::Fire(*event)))?;
-    Ok(fired)
+    with_event(request, &id, |event| ops.push(&Op::Fire(*event)))?;
+    Ok(Plan::Commit(fired))
 }
 
-fn fired(asked: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("")?;
-    let id = written.body.last_chunk().copied().unwrap_or_default();
-    let _ = with_event(asked, &id, |event| put(&mut reply.body, event, 0));
+fn fired(request: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("")?;
+    let id = applied.body.last_chunk().copied().unwrap_or_default();
+    let _ = with_event(request, &id, |event| put(&mut reply.body, event, 0));
     Ok(())
 }
 
 /// Whether the event's filters match the client's node and one of that node's services.
-fn is_for(event: &Event<'_>, from: IpAddr, scene: &Scene<'_>, state: &State) -> bool {
+fn is_for(event: &Event<'_>, from: IpAddr, context: &Context<'_>, state: &State) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
     }
-    let host = scene.host(from, state);
+    let host = context.host(from, state);
     let fits = |text: &str, value: &str| pattern::compile(text).is_ok_and(|found| found.is_match(value));
     let has_tag = |tags: &str| {
         let tags: Vec<String> = serde_json::from_str(tags).unwrap_or_default();
@@ -89,19 +91,19 @@ fn is_for(event: &Event<'_>, from: IpAddr, scene: &Scene<'_>, state: &State) -> 
 }
 
 /// The index is derived from the newest event's id, so it is not monotonic. A blocking query waits for any other index.
-pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let name = asked.param("name").unwrap_or_default();
-    let is_meant = |event: &Event<'_>| {
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let name = request.param("name").unwrap_or_default();
+    let is_selected = |event: &Event<'_>| {
         (name.is_empty() || name == event.name)
-            && is_for(event, asked.from(), scene, state)
-            && scene.sees(On::Event, event.name)
+            && is_for(event, request.from(), context, state)
+            && context.can_read(On::Event, event.name)
     };
-    let all: Vec<Event<'_>> = state.events().filter(is_meant).collect();
+    let all: Vec<Event<'_>> = state.events().filter(is_selected).collect();
     let index = all.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
         halves.fold(0, |one, other| one ^ other)
     });
-    reply.since_other(asked, index, &[Notice::Topic(Topic::Events as u8)])?;
+    ready!(reply.block_on_unordered(request, index, &[Notice::Topic(Topic::Events as u8)]));
     put_list(&mut reply.body, &all, |out, event| put(out, event, event.create));
-    Ok(())
+    Ok(Progress::Done)
 }

@@ -12,12 +12,18 @@ use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
 use quorate_realms::catalog::{HOST, SERVERS, State, uuid};
 
-use super::coordinates::ORIGIN;
-use super::ops::Ops;
-use super::probes::ALIVE;
-use super::reply::Refused;
-use super::request::Asked;
-use super::{DATACENTER, Scene, VERSION};
+use crate::config::{DATACENTER, VERSION};
+use crate::context::Context;
+use crate::ops::Ops;
+use crate::refusal::Refused;
+use crate::request::Request;
+
+/// A server's coordinate until a client updates it.
+pub const ORIGIN: &str =
+    r#""Segment":"","Coord":{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#;
+
+/// The output of `serfHealth` for a reachable host.
+pub const ALIVE: &str = "Agent alive and reachable";
 
 /// The catalog node of a client's host.
 pub struct Host {
@@ -44,7 +50,7 @@ impl Host {
     }
 }
 
-impl Scene<'_> {
+impl Context<'_> {
     /// Whether the address belongs to this server's host.
     pub fn is_here(&self, from: IpAddr) -> bool {
         let from = from.to_canonical();
@@ -75,9 +81,9 @@ impl Scene<'_> {
     }
 
     /// The host that an agent request applies to: the one in `node=NAME`, or else the client's.
-    pub fn agent(&self, asked: &Asked, state: &State) -> Result<Host, Refused> {
-        let own = self.host(asked.from(), state);
-        let Some(name) = asked.param("node").filter(|name| !name.eq_ignore_ascii_case(&own.name)) else {
+    pub fn agent(&self, request: &Request, state: &State) -> Result<Host, Refused> {
+        let own = self.host(request.from(), state);
+        let Some(name) = request.param("node").filter(|name| !name.eq_ignore_ascii_case(&own.name)) else {
             return Ok(own);
         };
         let node = state.node(&name);
@@ -107,7 +113,7 @@ pub fn id_of(cluster: ClusterId, node: NodeId) -> String {
 
 /// A member's address in responses. A single node may have none; it reports Consul's default, because clients wait for an
 /// address.
-pub fn shown_address(member: &Member) -> &str {
+pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
@@ -128,7 +134,7 @@ fn alive<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
 const LEFT: &str = r#""Notes":"its server has left""#;
 
 /// Records that this server is leaving on request, so that it is not reported as failed.
-pub fn take_leave(name: &str, ops: &mut Ops) {
+pub fn record_leave(name: &str, ops: &mut Ops) {
     let alive = alive(ALIVE, r#""Kind":"host","Local":true"#);
     let body = alive.body.replacen(r#""Notes":"""#, LEFT, 1);
     ops.push(&Op::Check(Verb::Set, name, Check { body: &body, ..alive }));
@@ -139,9 +145,9 @@ pub fn has_left(state: &State, name: &str) -> bool {
 }
 
 /// Registers this server in the catalog: its node, its `serfHealth` check and the `consul` service.
-pub fn register(scene: &Scene<'_>, ops: &mut Ops) {
-    let Standing { cluster, me, members, .. } = scene.standing;
-    let (name, id) = (scene.own_name(), id_of(*cluster, *me));
+pub fn register(context: &Context<'_>, ops: &mut Ops) {
+    let Standing { cluster, me, members, .. } = context.standing;
+    let (name, id) = (context.own_name(), id_of(*cluster, *me));
     let member = members.iter().find(|member| member.node == *me);
     let (address, port) = place(member.map_or("", |member| &member.address));
     let body = format!(
@@ -170,7 +176,7 @@ mod tests {
     fn hosts_are_told_apart_unless_they_are_one() {
         let (standing, state) = (Standing { me: NodeId(1), ..Standing::default() }, State::default());
         let name = |config: &Config, from: &str| {
-            Scene::new(config, &standing).host(from.parse().unwrap(), &state).name
+            Context::new(config, &standing).host(from.parse().unwrap(), &state).name
         };
         let each = Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
         let one = Config { hosts_are_one: true, ..each.clone() };

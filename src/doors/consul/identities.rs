@@ -3,12 +3,15 @@
 use quorate_base::sum::hash128;
 use serde_json::{Map, Value, json};
 
-use super::acl::{bad, hashed};
-use super::json::put_value;
-use super::policies::compile;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::{DATACENTER, Scene, shapes};
+use crate::config::DATACENTER;
+use crate::context::Context;
+use crate::json::put_value;
+use crate::policies::compile;
+use crate::progress::{Progress, ReadResult};
+use crate::refusal::{Refused, bad};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, hashed_body};
 
 struct Template {
     name: &'static str,
@@ -109,7 +112,7 @@ fn is_identity(name: &str) -> bool {
 }
 
 /// Compiles the rules of a token's or role's identities and templated policies. Errors call the owner `what`.
-pub fn of_identities(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>, String> {
+pub fn identity_rules(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>, String> {
     let nothing = Map::new();
     let all = |name| {
         let all = shapes::get(object, name).as_array().map_or(&[][..], Vec::as_slice);
@@ -153,36 +156,38 @@ pub fn of_identities(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>,
     Ok(rules)
 }
 
-pub fn list(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn list(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let all: Map<_, _> =
         TEMPLATES.iter().map(|template| (template.name.to_owned(), template.show())).collect();
     put_value(&mut reply.body, &all.into());
-    Ok(())
+    Ok(Progress::Done)
 }
 
-fn named(asked: &Asked) -> Result<&'static Template, Stopped> {
-    let name = asked.name("Missing templated policy Name")?;
-    Template::find(name).map_err(|why| Refused::new(400, why).into())
+fn named(request: &Request) -> Result<&'static Template, Refused> {
+    let name = request.name("Missing templated policy Name")?;
+    Template::find(name).map_err(|why| Refused::new(400, why))
 }
 
-pub fn read(asked: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
-    put_value(&mut reply.body, &named(asked)?.show());
-    Ok(())
+pub fn read(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    put_value(&mut reply.body, &named(request)?.show());
+    Ok(Progress::Done)
 }
 
 /// Returns the policy that a template renders to.
-pub fn preview(asked: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
-    let (template, said) = (named(asked)?, serde_json::from_slice::<Value>(&asked.body).unwrap_or_default());
+pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    let (template, given) =
+        (named(request)?, serde_json::from_slice::<Value>(&request.body).unwrap_or_default());
     let nothing = Map::new();
-    let name = shapes::text(said.as_object().unwrap_or(&nothing), "Name").map_err(bad)?;
+    let name = shapes::text(given.as_object().unwrap_or(&nothing), "Name").map_err(bad)?;
     let text = template.filled(name).map_err(|why| Refused::new(400, why))?;
     let id = format!("{:x}", hash128(text.as_bytes()));
     let about = format!("synthetic policy generated from templated policy: {}", template.name);
-    let body = hashed(shapes::POLICY, &json!({ "Description": about, "Rules": text }), &[]).map_err(bad)?;
+    let body =
+        hashed_body(shapes::POLICY, &json!({ "Description": about, "Rules": text }), &[]).map_err(bad)?;
     let shown =
         format!(r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#);
     reply.body.extend_from_slice(shown.as_bytes());
-    Ok(())
+    Ok(Progress::Done)
 }
 
 #[cfg(test)]
@@ -203,7 +208,7 @@ mod tests {
             "NodeIdentities": [{ "NodeName": "n1", "Datacenter": "dc1" }],
             "TemplatedPolicies": [{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } }],
         });
-        let rules = of_identities(object.as_object().unwrap(), "token").unwrap();
+        let rules = identity_rules(object.as_object().unwrap(), "token").unwrap();
         let written = Rule::all(&rules).filter(|rule| rule.word == Word::Write);
         let written: Vec<_> =
             written.map(|rule| (rule.on, std::str::from_utf8(rule.name).unwrap())).collect();
@@ -215,8 +220,8 @@ mod tests {
             (json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }), "no such ACL templated policy"),
             (json!({ "TemplatedPolicies": [{ "TemplateName": NODE }] }), "needs a Name"),
         ] {
-            let said = of_identities(wrong.as_object().unwrap(), "role").unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let given = identity_rules(wrong.as_object().unwrap(), "role").unwrap_err();
+            assert!(given.contains(why), "{given}");
         }
     }
 

@@ -2,10 +2,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-pub use quorate_wire::http1::put_number;
 use serde_json::Value;
 
-/// An object whose fields are written one after the other.
+pub use quorate_wire::http1::put_number;
+
+/// Writes a JSON object field by field.
 pub struct Object<'a> {
     pub out: &'a mut Vec<u8>,
     is_first: bool,

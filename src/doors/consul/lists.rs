@@ -11,14 +11,17 @@ use quorate_realms::catalog::tables::{Place, key};
 use quorate_state::Table;
 use quorate_wire::filter::{Fields, Filter};
 
-use super::json::put_text;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
+use crate::cursor::{ListCursor, Rank, Sorted};
+use crate::json::put_text;
+use crate::progress::{Progress, ReadResult};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
 
 /// The number of records rendered in one turn. A row may read a few related records.
 const ROWS: usize = 250;
 /// The number of records scanned in one turn when no rows are rendered.
-const LOOKS: usize = 1_000;
+const SCANS: usize = 1_000;
 /// A turn starts no further row after this many bytes.
 const BYTES: usize = 64 << 10;
 
@@ -64,45 +67,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The position in a list that is written over several turns.
-#[derive(Debug, Default)]
-pub struct Course {
-    /// The key of the next record to visit. Empty before the first turn.
-    next: Vec<u8>,
-    has_begun: bool,
-    rows: u64,
-    filter: Option<Filter>,
-    /// The bytes matched against the filter's patterns. They count towards the turn's budget.
-    tried: usize,
-    /// See `Rows::tags`.
-    tags: BTreeMap<String, BTreeSet<String>>,
-    /// See `Reply::largest`.
-    largest: u64,
-    is_seen: bool,
-    is_measured: bool,
-    /// The records in output order, if that differs from the table's order. See `Reply::sort`.
-    sorted: Vec<Sorted>,
-    is_sorted: bool,
-    shown: usize,
-}
-
-#[derive(Debug)]
-struct Sorted {
-    rank: Rank,
-    place: Vec<u8>,
-    /// The row's data, for rows that are not in the table.
-    record: Option<Vec<u8>>,
-}
-
-/// An ascending sort key: a distance, then a number that breaks ties.
-pub type Rank = (f64, u64);
-
-impl Course {
-    /// Marks the headers as final, so that the body can be sent as it is written.
-    pub fn begin(&mut self) {
-        self.has_begun = true;
-    }
-
+impl ListCursor {
     /// Renders the rows of one record. Returns the prefix to skip, if `row` set one.
     fn add(
         &mut self,
@@ -111,10 +76,10 @@ impl Course {
         record: &[u8],
         row: &mut impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
     ) -> Option<Vec<u8>> {
-        let Course { rows: count, filter, tried, tags, .. } = self;
-        let mut rows = Rows { out, count, filter: filter.as_ref(), tried, tags, passes_over: None };
+        let ListCursor { rows: count, filter, tried, tags, .. } = self;
+        let mut rows = Rows { out, count, filter: filter.as_ref(), tried, tags, skip_prefix: None };
         row(&mut rows, key, record);
-        rows.passes_over
+        rows.skip_prefix
     }
 }
 
@@ -127,7 +92,7 @@ pub struct Rows<'a> {
     /// Tags by service name, accumulated over several records that share one row.
     pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
     /// If set, the list skips all remaining records with this key prefix.
-    pub passes_over: Option<Vec<u8>>,
+    pub skip_prefix: Option<Vec<u8>>,
 }
 
 impl Rows<'_> {
@@ -163,7 +128,7 @@ impl Rows<'_> {
 }
 
 /// The smallest key above all keys with the prefix `start`. Empty if there is none.
-pub fn behind(start: &[u8]) -> Vec<u8> {
+pub fn prefix_end(start: &[u8]) -> Vec<u8> {
     let mut end = start.to_vec();
     while end.last() == Some(&0xff) {
         end.pop();
@@ -176,60 +141,61 @@ impl Reply {
     /// Writes a JSON array, calling `row` for each record. `fields` are the fields that `?filter` may refer to.
     pub fn list(
         &mut self,
-        asked: &Asked,
+        request: &Request,
         fields: &'static Fields,
         source: &Source<'_>,
         row: impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
-    ) -> Result<(), Stopped> {
-        self.list_within(asked, fields, source, (b"[", b"]"), row)
+    ) -> ReadResult {
+        self.list_within(request, fields, source, (b"[", b"]"), row)
     }
 
     /// Like `list`, but encloses the rows in `head` and `tail`.
     pub fn list_within(
         &mut self,
-        asked: &Asked,
+        request: &Request,
         fields: &'static Fields,
         source: &Source<'_>,
         (head, tail): (&[u8], &[u8]),
         mut row: impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
-    ) -> Result<(), Stopped> {
-        let Reply { body, course, .. } = self;
-        if !course.has_begun {
-            if let Some(text) = asked.param("filter").filter(|text| !text.is_empty() && !fields.is_empty()) {
-                course.filter = Some(Filter::new(&text, fields).map_err(|why| Refused::new(500, why))?);
+    ) -> ReadResult {
+        let Reply { body, cursor, .. } = self;
+        if !cursor.has_begun {
+            if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty())
+            {
+                cursor.filter = Some(Filter::new(&text, fields).map_err(|why| Refused::new(500, why))?);
             }
-            course.has_begun = true;
-            course.next.clone_from((&source.start).max(&source.from));
+            cursor.has_begun = true;
+            cursor.next.clone_from((&source.start).max(&source.from));
             body.extend_from_slice(head);
         }
-        let (mut left, mut key, begun) = (ROWS, Vec::new(), body.len() + course.tried);
+        let (mut left, mut key, begun) = (ROWS, Vec::new(), body.len() + cursor.tried);
         let most = source.limit.unwrap_or(u64::MAX);
-        while let Some(Sorted { place, record, .. }) = course.sorted.get_mut(course.shown)
-            && course.rows < most
+        while let Some(Sorted { place, record, .. }) = cursor.sorted.get_mut(cursor.shown)
+            && cursor.rows < most
         {
-            if left == 0 || body.len() + course.tried - begun >= BYTES {
-                return Err(Stopped::Again);
+            if left == 0 || body.len() + cursor.tried - begun >= BYTES {
+                return Ok(Progress::Continue);
             }
             left -= 1;
-            course.shown += 1;
+            cursor.shown += 1;
             let (place, record) = (std::mem::take(place), record.take());
             let record = record.as_deref().or_else(|| source.table.get(&place));
-            record.map(|record| course.add(body, &place, record, &mut row));
+            record.map(|record| cursor.add(body, &place, record, &mut row));
         }
-        'all: while !course.is_sorted {
-            for (found, record) in source.table.ascend(Bound::Included(&course.next)) {
-                if !found.starts_with(&source.start) || course.rows == most {
+        'all: while !cursor.is_sorted {
+            for (found, record) in source.table.ascend(Bound::Included(&cursor.next)) {
+                if !found.starts_with(&source.start) || cursor.rows == most {
                     break 'all;
                 }
-                if left == 0 || body.len() + course.tried - begun >= BYTES {
-                    course.next = found.to_vec();
-                    return Err(Stopped::Again);
+                if left == 0 || body.len() + cursor.tried - begun >= BYTES {
+                    cursor.next = found.to_vec();
+                    return Ok(Progress::Continue);
                 }
                 left -= 1;
                 found.copy_to(&mut key);
-                if let Some(start) = course.add(body, &key, record, &mut row) {
-                    course.next = behind(&start);
-                    match course.next.is_empty() {
+                if let Some(start) = cursor.add(body, &key, record, &mut row) {
+                    cursor.next = prefix_end(&start);
+                    match cursor.next.is_empty() {
                         true => break 'all,
                         false => continue 'all,
                     }
@@ -238,14 +204,14 @@ impl Reply {
             break;
         }
         body.extend_from_slice(tail);
-        Ok(())
+        Ok(Progress::Done)
     }
 
     /// Orders the list by `rank` and drops records without one. Call this before `list`.
-    pub fn sort(&mut self, source: &Source<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Result<(), Stopped> {
-        let Course { next, sorted, is_sorted, .. } = &mut self.course;
+    pub fn sort(&mut self, source: &Source<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
+        let ListCursor { next, sorted, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
-            return Ok(());
+            return Progress::Done;
         }
         let from = next.as_slice().max(&source.start).to_vec();
         for (nth, (found, _)) in source.table.ascend(Bound::Included(&from)).enumerate() {
@@ -255,7 +221,7 @@ impl Reply {
             let place = found.to_vec();
             if nth == ROWS {
                 *next = place;
-                return Err(Stopped::Again);
+                return Progress::Continue;
             }
             sorted.extend(rank(&place).map(|rank| Sorted { rank, place, record: None }));
         }
@@ -263,12 +229,12 @@ impl Reply {
             one.total_cmp(other).then(first.cmp(second))
         });
         *is_sorted = true;
-        Ok(())
+        Progress::Done
     }
 
     /// Adds rows that are not in the table, each with its rank, key and data. Call this before `sort`.
     pub fn sort_also(&mut self, others: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
-        let Course { next, sorted, is_sorted, .. } = &mut self.course;
+        let ListCursor { next, sorted, is_sorted, .. } = &mut self.cursor;
         if next.is_empty() && !*is_sorted {
             let all = others.map(|(rank, place, record)| Sorted { rank, place, record: Some(record) });
             *sorted = all.collect();
@@ -277,23 +243,24 @@ impl Reply {
 
     /// The highest rank in a sorted list.
     pub fn last_rank(&self) -> Option<Rank> {
-        self.course.sorted.last().map(|last| last.rank)
+        self.cursor.sorted.last().map(|last| last.rank)
     }
 
     /// Truncates a sorted list.
     pub fn keep_first(&mut self, most: usize) {
-        self.course.sorted.truncate(most);
+        self.cursor.sorted.truncate(most);
     }
 
-    /// Scans the records and returns the largest number from `look`, and whether any record is visible. Call this before `list`.
+    /// Scans the records and returns the largest number from `look`, and whether any record is visible. Call this before
+    /// `list`. Returns `None` if the scan must continue in the next turn.
     pub fn largest(
         &mut self,
         source: &Source<'_>,
         look: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
-    ) -> Result<(u64, bool), Stopped> {
-        let Course { next, largest, is_seen, is_measured, .. } = &mut self.course;
+    ) -> Option<(u64, bool)> {
+        let ListCursor { next, largest, is_seen, is_measured, .. } = &mut self.cursor;
         if *is_measured {
-            return Ok((*largest, *is_seen));
+            return Some((*largest, *is_seen));
         }
         let (from, mut key) = (next.as_slice().max(&source.start).to_vec(), Vec::new());
         for (nth, (found, record)) in source.table.ascend(Bound::Included(&from)).enumerate() {
@@ -301,20 +268,20 @@ impl Reply {
                 break;
             }
             found.copy_to(&mut key);
-            if nth == LOOKS {
+            if nth == SCANS {
                 *next = key;
-                return Err(Stopped::Again);
+                return None;
             }
             if let Some((number, is_shown)) = look(&key, record) {
                 (*largest, *is_seen) = ((*largest).max(number), *is_seen || is_shown);
             }
         }
         *is_measured = true;
-        Ok((*largest, *is_seen))
+        Some((*largest, *is_seen))
     }
 
     /// Whether the headers are final, so that the body written so far can be sent.
     pub fn has_begun(&self) -> bool {
-        self.course.has_begun
+        self.cursor.has_begun
     }
 }

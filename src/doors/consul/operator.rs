@@ -7,13 +7,16 @@ use quorate_realms::catalog::records::{CRITICAL, Setting};
 use quorate_realms::catalog::{HOST, State};
 use serde_json::Map;
 
-use super::catalog::decode;
-use super::host::{id_of, shown_address, usual_name};
-use super::json::{Object, put_list, put_text};
-use super::ops::{Finish, Ops, Written};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::{Scene, VERSION, shapes};
+use crate::config::VERSION;
+use crate::context::Context;
+use crate::host::{display_address, id_of, usual_name};
+use crate::json::{Object, put_list, put_text};
+use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::progress::{Progress, ReadResult};
+use crate::refusal::{LEADERSHIP_LOST, Refused};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, decode};
 
 struct Server<'a> {
     id: String,
@@ -23,8 +26,8 @@ struct Server<'a> {
     answers: bool,
 }
 
-fn servers<'a>(scene: &Scene<'a>, state: &State) -> Vec<Server<'a>> {
-    let standing = scene.standing;
+fn servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
+    let standing = context.standing;
     let server = |member: &'a Member| {
         let id = id_of(standing.cluster, member.node);
         let name = state.node_by_id(&id).map_or(usual_name(member.node), |node| node.name.into());
@@ -35,13 +38,13 @@ fn servers<'a>(scene: &Scene<'a>, state: &State) -> Vec<Server<'a>> {
 }
 
 /// `LastIndex` is always 0, because the door does not know the length of each server's log.
-pub fn configuration(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let mut all = Object::begin(&mut reply.body);
-    put_list(all.name("Servers"), servers(scene, state), |out, server| {
+    put_list(all.name("Servers"), servers(context, state), |out, server| {
         let mut object = Object::begin(out);
         object.text("ID", &server.id);
         object.text("Node", &server.name);
-        object.text("Address", shown_address(server.member));
+        object.text("Address", display_address(server.member));
         object.bool("Leader", server.leads);
         object.text("ProtocolVersion", "3");
         object.bool("Voter", server.member.votes);
@@ -50,7 +53,7 @@ pub fn configuration(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Re
     });
     all.number("Index", 0);
     all.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Returns whether the cluster is healthy, and how many more voters may fail.
@@ -64,7 +67,7 @@ fn health(all: &[Server<'_>]) -> (bool, u64) {
 fn put_server(object: &mut Object<'_>, server: &Server<'_>, status: &str) {
     object.text("ID", &server.id);
     object.text("Name", &server.name);
-    object.text("Address", shown_address(server.member));
+    object.text("Address", display_address(server.member));
     object.text(status, if server.answers { "alive" } else { "failed" });
     object.text("Version", VERSION);
     object.text("LastContact", "0s");
@@ -74,8 +77,8 @@ fn put_server(object: &mut Object<'_>, server: &Server<'_>, status: &str) {
     object.text("StableSince", "0001-01-01T00:00:00Z");
 }
 
-pub fn server_health(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let all = servers(scene, state);
+pub fn server_health(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let all = servers(context, state);
     let (is_healthy, spare) = health(&all);
     if !is_healthy {
         reply.status = 429;
@@ -91,16 +94,11 @@ pub fn server_health(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Re
         object.end();
     });
     object.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn autopilot_state(
-    _: &Asked,
-    scene: &Scene<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> Result<(), Stopped> {
-    let all = servers(scene, state);
+pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let all = servers(context, state);
     let (is_healthy, spare) = health(&all);
     let mut object = Object::begin(&mut reply.body);
     object.bool("Healthy", is_healthy);
@@ -122,63 +120,63 @@ pub fn autopilot_state(
     let voters = all.iter().filter(|server| server.member.votes);
     put_list(object.name("Voters"), voters, |out, voter| put_text(out, &voter.id));
     object.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Returns the autopilot configuration. It is stored but has no effect.
-pub fn autopilot(_: &Asked, _: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let usual = shapes::body(shapes::AUTOPILOT, &Map::new()).unwrap_or_default();
-    let found = state.setting().unwrap_or(Setting { create: 1, modify: 1, body: &usual });
+pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let default = shapes::body(shapes::AUTOPILOT, &Map::new()).unwrap_or_default();
+    let found = state.setting().unwrap_or(Setting { create: 1, modify: 1, body: &default });
     let mut object = Object::begin(&mut reply.body);
     object.fields(found.body);
     object.number("CreateIndex", found.create);
     object.number("ModifyIndex", found.modify);
     object.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn set_autopilot(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stopped> {
+pub fn set_autopilot(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let bad = |why: String| Refused::new(400, format!("Error parsing autopilot config: {why}"));
-    let object = decode(&asked.body)?;
+    let object = decode(&request.body)?;
     let body = shapes::body(shapes::AUTOPILOT, &object).map_err(bad)?;
-    let cas = asked.number("cas").map_err(|why| bad(why.text.into_owned()))?;
+    let cas = request.number("cas").map_err(|why| bad(why.text.into_owned()))?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     ops.push(&Op::Setting(verb, Setting { modify: cas.unwrap_or(0), body: &body, ..Setting::default() }));
-    Ok(done)
+    Ok(Plan::Commit(done))
 }
 
-fn done(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("")?;
-    reply.say(written.done);
+fn done(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("")?;
+    reply.put_bool(applied.done);
     Ok(())
 }
 
-pub fn keyring(_: &Asked, scene: &Scene<'_>, state: &State, _: &mut Reply) -> Result<(), Stopped> {
-    let all = servers(scene, state);
+pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
+    let all = servers(context, state);
     let mut text = format!("{} errors occurred:\n\t* dc1 (LAN) error: ", all.len() + 1);
     text += &format!("{0}/{0} nodes reported failure\n", all.len());
     for server in &all {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);
     }
-    Err(Refused::new(500, text + "\n").into())
+    Err(Refused::new(500, text + "\n"))
 }
 
 /// Finds a member by id or by address.
-fn member(scene: &Scene<'_>, kind: &str, named: &str) -> Result<NodeId, Refused> {
-    let standing = scene.standing;
+fn member(context: &Context<'_>, kind: &str, named: &str) -> Result<NodeId, Refused> {
+    let standing = context.standing;
     let is_it = |member: &&Member| match kind {
         "id" => id_of(standing.cluster, member.node) == named,
-        _ => shown_address(member) == named,
+        _ => display_address(member) == named,
     };
     let found = standing.members.iter().find(is_it).map(|member| member.node);
     found
         .ok_or_else(|| Refused::new(500, format!("{kind} {named:?} was not found in the Raft configuration")))
 }
 
-pub fn remove_peer(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange, Refused> {
-    let node = match (asked.param("id"), asked.param("address")) {
-        (Some(id), None) => member(scene, "id", &id)?,
-        (None, Some(address)) => member(scene, "address", &address)?,
+pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, Refused> {
+    let node = match (request.param("id"), request.param("address")) {
+        (Some(id), None) => member(context, "id", &id)?,
+        (None, Some(address)) => member(context, "address", &address)?,
         (None, None) => {
             let text =
                 "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
@@ -190,10 +188,10 @@ pub fn remove_peer(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange, Ref
 }
 
 /// Transfers leadership to the server in `?id`, or else to any other voter.
-pub fn transfer_leader(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange, Refused> {
-    let standing = scene.standing;
-    let node = match asked.param("id").filter(|id| !id.is_empty()) {
-        Some(id) => member(scene, "id", &id)?,
+pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<MemberChange, Refused> {
+    let standing = context.standing;
+    let node = match request.param("id").filter(|id| !id.is_empty()) {
+        Some(id) => member(context, "id", &id)?,
         None => {
             let heir = |member: &&Member| member.votes && Some(member.node) != standing.leader;
             let none = || Refused::new(500, "cannot find peer");
@@ -204,18 +202,18 @@ pub fn transfer_leader(asked: &Asked, scene: &Scene<'_>) -> Result<MemberChange,
 }
 
 /// Turns the verdict on a membership change into a response.
-pub fn changed(asked: &Asked, verdict: Verdict, reply: &mut Reply) -> Result<(), Refused> {
+pub fn changed(request: &Request, verdict: Verdict, reply: &mut Reply) -> Result<(), Refused> {
     let why = match verdict {
-        Verdict::Done if asked.route.method == "POST" => {
+        Verdict::Done if request.route.method == "POST" => {
             reply.body.extend_from_slice(br#"{"Success":true}"#);
             return Ok(());
         }
         Verdict::Done => return Ok(()),
-        Verdict::Unknown => super::session::LOST,
+        Verdict::Unknown => LEADERSHIP_LOST,
         Verdict::NoMember => "there is no such server",
         Verdict::CannotLead => "the server cannot lead: it has no vote, or its log is behind",
-        Verdict::NotStarted => "too few servers would be left that answer",
-        _ => "the servers cannot be changed so now; `quorate members` tells more",
+        Verdict::NotStarted => "too few reachable servers would remain",
+        _ => "this membership change is not possible now; see `quorate members`",
     };
     Err(Refused::new(500, why))
 }

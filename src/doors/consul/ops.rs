@@ -1,14 +1,27 @@
 //! Catalog writes: the operations that a request appends to the log, and their result.
 
-use quorate_realms::catalog::NO_TOKEN;
+use quorate_door::Write;
 use quorate_realms::catalog::fields::Fields;
 use quorate_realms::catalog::ops::{self, NOT_DONE, Op, REFUSED};
 use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::rights::By;
+use quorate_realms::catalog::{LEVEL, NO_TOKEN};
 use quorate_realms::reply::{self, Status};
+use quorate_state::RealmId;
 
-use super::reply::{Refused, Reply};
-use super::request::Asked;
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+
+/// Tokens that identify the outcomes of the door's own writes.
+pub const RENEWALS: u64 = 1;
+pub const REGISTRATION: u64 = 2;
+pub const REFRESH: u64 = 3;
+pub const PROBED: u64 = 4;
+pub const LEAVE: u64 = 6;
+
+/// The token of the `Maintainer`'s reads.
+pub const MAINTAINER: u64 = 5;
 
 /// A list of operations that are applied atomically.
 pub struct Ops {
@@ -46,11 +59,35 @@ impl Ops {
     }
 }
 
+/// The outcome of a write handler: what the session must do with the operations.
+#[derive(Debug)]
+pub enum Plan {
+    /// Commit the operations, then build the response with this function.
+    Commit(Finish),
+    /// Send this response and commit nothing.
+    Respond(Box<Reply>),
+    /// Reset this timer on the leader, then run the handler again: see `refreshes`.
+    Touch(u64),
+    /// The transaction only reads. Dispatch it again as a read: see `routes::action`.
+    ReadOnly,
+}
+
+impl Plan {
+    /// Responds with status 200 and this body.
+    pub fn respond(json: &str) -> Plan {
+        let mut reply = Reply::default();
+        reply.body = json.into();
+        Plan::Respond(reply.into())
+    }
+}
+
+pub type WriteResult = Result<Plan, Refused>;
+
 /// Builds the response once the operations have been applied.
-pub type Finish = fn(&Asked, &Written<'_>, &mut Reply) -> Result<(), Refused>;
+pub type Finish = fn(&Request, &Applied<'_>, &mut Reply) -> Result<(), Refused>;
 
 /// The result of applying the operations.
-pub struct Written<'a> {
+pub struct Applied<'a> {
     /// All conditions held.
     pub done: bool,
     /// The resulting records. If `refused` is set, the number and error text of each failed operation instead.
@@ -58,17 +95,17 @@ pub struct Written<'a> {
     pub refused: bool,
 }
 
-impl<'a> Written<'a> {
-    pub fn open(mut bytes: &'a [u8]) -> Result<Written<'a>, Refused> {
-        let reply =
-            reply::Reply::take(&mut bytes).ok_or_else(|| Refused::new(500, "the state gave no answer"))?;
+impl<'a> Applied<'a> {
+    pub fn open(mut bytes: &'a [u8]) -> Result<Applied<'a>, Refused> {
+        let reply = reply::Reply::take(&mut bytes)
+            .ok_or_else(|| Refused::new(500, "the catalog returned no result"))?;
         if reply.status != Status::Ok {
             return Err(Refused::new(500, reply.status.to_string()));
         }
         let refused = reply.flags & REFUSED != 0;
-        let written = Written { done: reply.flags & NOT_DONE == 0, body: reply.body, refused };
-        let is_unknown = written.failures().any(|(_, why)| why == NO_TOKEN);
-        if is_unknown { Err(Refused::new(403, NO_TOKEN)) } else { Ok(written) }
+        let applied = Applied { done: reply.flags & NOT_DONE == 0, body: reply.body, refused };
+        let is_unknown = applied.failures().any(|(_, why)| why == NO_TOKEN);
+        if is_unknown { Err(Refused::new(403, NO_TOKEN)) } else { Ok(applied) }
     }
 
     pub fn failures(&self) -> impl Iterator<Item = (u32, &'a str)> {
@@ -87,12 +124,17 @@ impl<'a> Written<'a> {
 }
 
 /// Responds with `true`, whether or not the conditions held.
-pub fn say_true(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("")?;
-    reply.say(true);
+pub fn respond_true(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("")?;
+    reply.put_bool(true);
     Ok(())
 }
 
-pub fn say_nothing(_: &Asked, written: &Written<'_>, _: &mut Reply) -> Result<(), Refused> {
-    written.check("")
+pub fn respond_empty(_: &Request, applied: &Applied<'_>, _: &mut Reply) -> Result<(), Refused> {
+    applied.check("")
+}
+
+/// The envelope for a catalog command of this kind.
+pub fn write(kind: u8) -> Write {
+    Write { realm: RealmId::Catalog, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
 }

@@ -8,9 +8,8 @@ use quorate_realms::catalog::rules::{On, Rule, Word};
 use quorate_wire::hcl;
 use serde_json::{Value, json};
 
-use super::acl::hashed;
-use super::ops::Ops;
-use super::shapes;
+use crate::ops::Ops;
+use crate::shapes::{self, hashed_body};
 
 /// The id of `global-management`, the policy that allows everything.
 pub const MANAGEMENT: Id = reserved(1);
@@ -53,8 +52,8 @@ fn blocks(value: &Value) -> Vec<(&String, &Value)> {
 }
 
 fn word(on: On, value: &Value) -> Result<Word, String> {
-    let said = value.as_str().unwrap_or_default();
-    let word = Word::ALL.into_iter().find(|(_, name)| said.eq_ignore_ascii_case(name)).map(|(word, _)| word);
+    let given = value.as_str().unwrap_or_default();
+    let word = Word::ALL.into_iter().find(|(_, name)| given.eq_ignore_ascii_case(name)).map(|(word, _)| word);
     word.filter(|word| *word != Word::List || on == On::Key)
         .ok_or_else(|| format!("Invalid {} policy: {value}", on.word()))
 }
@@ -69,11 +68,17 @@ pub fn register(ops: &mut Ops) {
         let rules = compile(&text).expect("these are rules");
         let about = format!("A built-in policy that grants {about} to all Consul features");
         let body =
-            hashed(shapes::POLICY, &json!({ "Description": about, "Rules": text }), &[name.as_bytes()]);
-        let policy = Grant { name, rules: &rules, body: &body.expect("it fits"), ..Grant::default() };
+            hashed_body(shapes::POLICY, &json!({ "Description": about, "Rules": text }), &[name.as_bytes()]);
+        let policy = Grant {
+            name,
+            rules: &rules,
+            body: &body.expect("the fields match the schema"),
+            ..Grant::default()
+        };
         ops.push(&Op::Grant(Verb::Cas, Kind::Policy, id, policy));
     }
-    let body = hashed(shapes::TOKEN, &json!({ "Description": "Anonymous Token" }), &[]).expect("it fits");
+    let body = hashed_body(shapes::TOKEN, &json!({ "Description": "Anonymous Token" }), &[])
+        .expect("the fields match the schema");
     let token = Grant { name: "anonymous", body: &body, ..Grant::default() };
     ops.push(&Op::Grant(Verb::Cas, Kind::Token, ANONYMOUS, token));
 }
@@ -124,8 +129,8 @@ mod tests {
             ("key \"a\" {}", "Invalid key policy: null"),
             ("key {", "Failed to parse ACL rules"),
         ] {
-            let said = compiled(text).expect_err(text);
-            assert!(said.starts_with(why), "{said}");
+            let given = compiled(text).expect_err(text);
+            assert!(given.starts_with(why), "{given}");
         }
         assert_eq!(compiled(&everything("write")).unwrap().len(), 10);
     }

@@ -9,18 +9,21 @@ use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{State, uuid};
 use serde_json::{Map, Value};
 
-use super::acl::HIDDEN;
-use super::catalog::decode;
-use super::coordinates::Near;
-use super::health::{of_instance, put_health};
-use super::json::{Object, put_text, put_value};
-use super::lists::Source;
-use super::ops::{Finish, Ops, Written};
-use super::query_templates::Scope;
-use super::records::fields;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::{DATACENTER, Scene, query_rights, sessions, shapes};
+use crate::config::DATACENTER;
+use crate::context::Context;
+use crate::coordinates::Near;
+use crate::health::{instance_checks, put_health};
+use crate::json::{Object, put_text, put_value};
+use crate::lists::Source;
+use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::query_rights;
+use crate::query_templates::Scope;
+use crate::records::{HIDDEN, fields, parse_uuid, put_query};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, decode};
 
 /// The metadata fields at the end of a response.
 const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;
@@ -36,7 +39,7 @@ pub struct Prepared<'a> {
 impl<'a> Prepared<'a> {
     /// Resolves a query by name or id. Returns `None` if no query matches.
     pub fn find(state: &'a State, name: &str) -> Result<Option<Prepared<'a>>, String> {
-        let by_id = sessions::parse(name).and_then(|id| Some((id, state.query(&id)?)));
+        let by_id = parse_uuid(name).and_then(|id| Some((id, state.query(&id)?)));
         if by_id.is_some_and(|(_, record)| record.is_template == 1) {
             return Err("prepared query templates can only be resolved up by name, not by ID".into());
         }
@@ -75,21 +78,21 @@ impl<'a> Prepared<'a> {
         let asks = &self.body["Service"];
         let only_passing = asks["OnlyPassing"] == true;
         let works = |status: &str| status == "passing" || !only_passing && status != "critical";
-        let mut checks = of_instance(state, node.name, service.id);
+        let mut checks = instance_checks(state, node.name, service.id);
         let has = |wanted: &str, body: &str| {
             let meta = &fields(body)["Meta"];
             asks[wanted].as_object().into_iter().flatten().all(|(name, value)| meta.get(name) == Some(value))
         };
         let tags: Vec<String> = serde_json::from_str(service.tags).unwrap_or_default();
         let is_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
-        let is_meant = |tag: &str| tag.strip_prefix('!').map_or_else(|| is_tag(tag), |not| !is_tag(not));
+        let is_selected = |tag: &str| tag.strip_prefix('!').map_or_else(|| is_tag(tag), |not| !is_tag(not));
         // There is no service mesh, so a `Connect` query matches nothing.
         asks["Connect"] != true
             && checks
                 .all(|check| works(check.status) || self.texts("IgnoreCheckIDs").any(|id| id == check.id))
             && has("NodeMeta", node.body)
             && has("ServiceMeta", service.body)
-            && self.texts("Tags").all(is_meant)
+            && self.texts("Tags").all(is_selected)
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -116,33 +119,16 @@ fn fill(body: &mut Map<String, Value>, prefix: &str, name: &str) -> Result<(), S
     Ok(())
 }
 
-/// Writes a query as JSON. `body` writes an object with the fields of its definition.
-fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnce(&mut Vec<u8>)) {
-    let mut object = Object::begin(out);
-    object.text("ID", &uuid(id));
-    object.text("Name", query.name);
-    let mut fields = Vec::new();
-    body(&mut fields);
-    object.fields(std::str::from_utf8(&fields[1..fields.len() - 1]).expect("JSON is text"));
-    object.number("CreateIndex", query.create);
-    object.number("ModifyIndex", query.modify);
-    object.end();
+fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
+    reply.block_on(request, state.changed(Topic::Queries), &[Notice::Topic(Topic::Queries as u8)])
 }
 
-pub fn put_plain(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
-    put_query(out, id, query, |out| out.extend_from_slice(format!("{{{}}}", query.body).as_bytes()));
-}
-
-fn since(asked: &Asked, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.since(asked, state.changed(Topic::Queries), &[Notice::Topic(Topic::Queries as u8)])
-}
-
-pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    since(asked, state, reply)?;
-    reply.list(asked, &[], &Source::named(state, Place::Queries, &[]), |rows, id, record| {
-        let query = Query::open(record).filter(|query| query_rights::is_listed(scene, query));
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    reply.list(request, &[], &Source::named(state, Place::Queries, &[]), |rows, id, record| {
+        let query = Query::open(record).filter(|query| query_rights::is_listed(context, query));
         if let (Some(id), Some(query)) = (id.last_chunk(), query) {
-            rows.add(|out| query_rights::put(out, scene, id, &query));
+            rows.add(|out| query_rights::put(out, context, id, &query));
         }
     })
 }
@@ -150,62 +136,62 @@ pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) 
 const NOT_FOUND: &str = "Query not found";
 
 /// Handles `/v1/query/ID`, `/v1/query/NAME/execute` and `/v1/query/NAME/explain`.
-pub fn get(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let name = asked.name("Missing query")?;
+pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let name = request.name("Missing query")?;
     if let Some(name) = name.strip_suffix("/execute") {
-        return execute(asked, scene, state, name, reply);
+        return execute(request, context, state, name, reply);
     }
-    reply.shows(1);
+    reply.set_index(1);
     if let Some(name) = name.strip_suffix("/explain") {
         let mut prepared = prepared(state, name)?;
-        query_rights::check_read(scene, &prepared.record, false)?;
-        query_rights::hide_token(scene, &mut prepared.body);
+        query_rights::check_read(context, &prepared.record, false)?;
+        query_rights::hide_token(context, &mut prepared.body);
         let mut object = Object::begin(&mut reply.body);
         prepared.put(object.name("Query"));
         object.fields(META);
         object.end();
-        return Ok(());
+        return Ok(Progress::Done);
     }
     let id = id(name, "")?;
     let query = state.query(&id).ok_or_else(|| Refused::new(404, NOT_FOUND))?;
-    query_rights::check_read(scene, &query, true)?;
-    since(asked, state, reply)?;
+    query_rights::check_read(context, &query, true)?;
+    ready!(block_on(request, state, reply));
     reply.body.push(b'[');
-    query_rights::put(&mut reply.body, scene, &id, &query);
+    query_rights::put(&mut reply.body, context, &id, &query);
     reply.body.push(b']');
-    Ok(())
+    Ok(Progress::Done)
 }
 
-fn prepared<'a>(state: &'a State, name: &str) -> Result<Prepared<'a>, Stopped> {
+fn prepared<'a>(state: &'a State, name: &str) -> Result<Prepared<'a>, Refused> {
     let found = Prepared::find(state, name).map_err(|why| Refused::new(500, why))?;
-    Ok(found.ok_or_else(|| Refused::new(404, NOT_FOUND))?)
+    found.ok_or_else(|| Refused::new(404, NOT_FOUND))
 }
 
 /// Lists the matching instances, shuffled or sorted by distance. There is no other datacenter to fail over to.
 fn execute(
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     name: &str,
     reply: &mut Reply,
-) -> Result<(), Stopped> {
-    let limit = asked.param("limit").filter(|text| !text.is_empty()).unwrap_or("0".into());
+) -> ReadResult {
+    let limit = request.param("limit").filter(|text| !text.is_empty()).unwrap_or("0".into());
     let limit: i64 = limit.parse().map_err(|_| {
         Refused::new(500, format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))
     })?;
-    reply.shows(1);
+    reply.set_index(1);
     let prepared = prepared(state, name)?;
-    let near = asked.param("near").filter(|near| !near.is_empty()).unwrap_or(prepared.near().into());
+    let near = request.param("near").filter(|near| !near.is_empty()).unwrap_or(prepared.near().into());
     let near = match &*near {
-        "_agent" => scene.host(asked.from(), state).name,
-        "_ip" => state.node_at(&asked.from().to_string()).map_or("", |node| node.name).into(),
+        "_agent" => context.host(request.from(), state).name,
+        "_ip" => state.node_at(&request.from().to_string()).map_or("", |node| node.name).into(),
         near => near.into(),
     };
     let from = Near::new(state, &near);
     let source = Source::named(state, Place::Instances, &[prepared.service()]);
-    reply.sort(&source, |place| {
+    ready!(reply.sort(&source, |place| {
         let (node, service) = state.instance(place)?;
-        if !prepared.fits(state, &node, &service) || !scene.sees_both(node.name, service.name) {
+        if !prepared.fits(state, &node, &service) || !context.can_read_instance(node.name, service.name) {
             return None;
         }
         let distance = match &from {
@@ -213,8 +199,8 @@ fn execute(
             Some(from) => from.distance(state, node.name),
             None => 0.0,
         };
-        Some((distance, hash64(&[&asked.since.0.to_le_bytes(), place].concat())))
-    })?;
+        Some((distance, hash64(&[&request.since.0.to_le_bytes(), place].concat())))
+    }));
     if limit > 0 {
         reply.keep_first(limit as usize);
     }
@@ -224,7 +210,7 @@ fn execute(
     put_text(&mut tail, prepared.ttl());
     let behind = format!(r#"}},"Datacenter":"{DATACENTER}","PeerName":"","Failovers":0,{META}}}"#);
     tail.extend_from_slice(behind.as_bytes());
-    reply.list_within(asked, &[], &source, (&head, &tail), |rows, place, _| {
+    reply.list_within(request, &[], &source, (&head, &tail), |rows, place, _| {
         if let Some((node, service)) = state.instance(place) {
             rows.add(|out| put_health(out, state, &node, &service));
         }
@@ -233,56 +219,56 @@ fn execute(
 
 fn id(text: &str, before: &str) -> Result<Id, Refused> {
     let bad = || format!("{before}failed prepared query lookup: index error: UUID must be 36 characters");
-    sessions::parse(text).ok_or_else(|| Refused::new(500, bad()))
+    parse_uuid(text).ok_or_else(|| Refused::new(500, bad()))
 }
 
 /// Returns the id in the path, if that query exists and the caller may change it.
-fn known(asked: &Asked, scene: &Scene<'_>, state: &State) -> Result<Id, Stopped> {
-    let text = asked.name("Missing query")?;
+fn known(request: &Request, context: &Context<'_>, state: &State) -> Result<Id, Refused> {
+    let text = request.name("Missing query")?;
     let id = id(text, "Prepared Query lookup failed: ")?;
     let missing = || Refused::new(500, format!("Cannot modify non-existent prepared query: '{text}'"));
-    query_rights::check_write(scene, &state.query(&id).ok_or_else(missing)?)?;
+    query_rights::check_write(context, &state.query(&id).ok_or_else(missing)?)?;
     Ok(id)
 }
 
-pub fn create(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let object = decode(&asked.body)?;
+pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = decode(&request.body)?;
     if shapes::text(&object, "ID") != Ok("") {
-        return Err(Refused::new(500, "ID must be empty when creating a new prepared query").into());
+        return Err(Refused::new(500, "ID must be empty when creating a new prepared query"));
     }
-    put(&object, Verb::Set, &ops.fresh.clone(), scene, state, ops)?;
-    Ok(created)
+    put(&object, Verb::Set, &ops.fresh.clone(), context, state, ops)?;
+    Ok(Plan::Commit(created))
 }
 
-pub fn update(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let object = if asked.body.is_empty() { Map::new() } else { decode(&asked.body)? };
-    put(&object, Verb::Cas, &known(asked, scene, state)?, scene, state, ops)?;
-    Ok(changed)
+pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
+    put(&object, Verb::Cas, &known(request, context, state)?, context, state, ops)?;
+    Ok(Plan::Commit(changed))
 }
 
-pub fn delete(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    ops.push(&Op::Query(Verb::Delete, known(asked, scene, state)?, Query::default()));
-    Ok(changed)
+pub fn delete(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    ops.push(&Op::Query(Verb::Delete, known(request, context, state)?, Query::default()));
+    Ok(Plan::Commit(changed))
 }
 
 fn put(
     object: &Map<String, Value>,
     verb: Verb,
     id: &Id,
-    scene: &Scene<'_>,
+    context: &Context<'_>,
     state: &State,
     ops: &mut Ops,
-) -> Result<(), Stopped> {
+) -> Result<(), Refused> {
     let name = shapes::text(object, "Name").unwrap_or_default();
     let template = shapes::get(object, "Template").as_object();
     let is_template = template.is_some_and(|template| shapes::text(template, "Type") != Ok(""));
     let is_template = is_template.into();
-    query_rights::check_write(scene, &Query { name, is_template, ..Query::default() })?;
-    if sessions::parse(name).is_some_and(|id| state.query(&id).is_some()) {
+    query_rights::check_write(context, &Query { name, is_template, ..Query::default() })?;
+    if parse_uuid(name).is_some_and(|id| state.query(&id).is_some()) {
         let text = format!("raft apply failed: name '{name}' aliases an existing query ID");
-        return Err(Refused::new(500, text).into());
+        return Err(Refused::new(500, text));
     }
-    Ok(put_definition(object, verb, id, ops)?)
+    put_definition(object, verb, id, ops)
 }
 
 /// Validates a query's definition and appends the operation that stores it.
@@ -304,7 +290,7 @@ pub fn put_definition(
     if is_template {
         fill(&mut fields, name, name).map_err(|why| failed(format!("failed compiling template: {why}")))?;
     }
-    let known = sessions::parse(session);
+    let known = parse_uuid(session);
     if known.is_none() && !session.is_empty() {
         return Err(failed(format!("invalid session {session:?}")));
     }
@@ -336,15 +322,15 @@ fn check(fields: &Map<String, Value>, is_unbound: bool) -> Result<(), String> {
     }
 }
 
-fn created(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("raft apply failed: ")?;
-    let id = written.body.last_chunk().ok_or_else(|| Refused::new(500, "the query has no id"))?;
+fn created(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("raft apply failed: ")?;
+    let id = applied.body.last_chunk().ok_or_else(|| Refused::new(500, "the query has no id"))?;
     let mut object = Object::begin(&mut reply.body);
     object.text("ID", &uuid(id));
     object.end();
     Ok(())
 }
 
-fn changed(_: &Asked, written: &Written<'_>, _: &mut Reply) -> Result<(), Refused> {
-    written.check("raft apply failed: ")
+fn changed(_: &Request, applied: &Applied<'_>, _: &mut Reply) -> Result<(), Refused> {
+    applied.check("raft apply failed: ")
 }

@@ -2,15 +2,13 @@
 //! be read by id. A query's token is shown only to callers who may write ACLs.
 
 use quorate_realms::catalog::records::{Id, Query};
+use quorate_realms::catalog::rules::{Access, On};
 use serde_json::{Map, Value};
 
-use super::Scene;
-use super::acl::HIDDEN;
-use super::queries::put_plain;
-use super::records::fields;
-use super::reply::Refused;
-use super::rights::{Access, On};
-use super::shapes;
+use crate::context::Context;
+use crate::records::{HIDDEN, fields, put_plain};
+use crate::refusal::Refused;
+use crate::shapes;
 
 /// The name that ACL rules apply to. A template may have an empty name, which matches all names.
 fn named<'a>(query: &Query<'a>) -> Option<&'a str> {
@@ -18,30 +16,30 @@ fn named<'a>(query: &Query<'a>) -> Option<&'a str> {
 }
 
 /// Whether the caller sees the query in lists.
-pub fn is_listed(scene: &Scene<'_>, query: &Query<'_>) -> bool {
-    scene.sees_secrets() || named(query).is_some_and(|name| scene.sees(On::Query, name))
+pub fn is_listed(context: &Context<'_>, query: &Query<'_>) -> bool {
+    context.can_read_secrets() || named(query).is_some_and(|name| context.can_read(On::Query, name))
 }
 
 /// `by_id`: the caller knows the query's id, which is enough for a query without a name.
-pub fn check_read(scene: &Scene<'_>, query: &Query<'_>, by_id: bool) -> Result<(), Refused> {
+pub fn check_read(context: &Context<'_>, query: &Query<'_>, by_id: bool) -> Result<(), Refused> {
     match named(query) {
-        _ if scene.sees_secrets() => Ok(()),
-        Some(name) => scene.needs(On::Query, Access::ToRead, name),
+        _ if context.can_read_secrets() => Ok(()),
+        Some(name) => context.needs(On::Query, Access::ToRead, name),
         None if by_id => Ok(()),
-        None => scene.needs(On::Acl, Access::ToWrite, ""),
+        None => context.needs(On::Acl, Access::ToWrite, ""),
     }
 }
 
 /// Rejects a change before any work is done for it. The realm checks again in log order, except for templates with an empty name,
 /// which are checked only here.
-pub fn check_write(scene: &Scene<'_>, query: &Query<'_>) -> Result<(), Refused> {
-    named(query).map_or(Ok(()), |name| scene.needs(On::Query, Access::ToWrite, name))
+pub fn check_write(context: &Context<'_>, query: &Query<'_>) -> Result<(), Refused> {
+    named(query).map_or(Ok(()), |name| context.needs(On::Query, Access::ToWrite, name))
 }
 
 /// Redacts the query's token unless the caller may see it. Returns whether it was redacted.
-pub fn hide_token(scene: &Scene<'_>, fields: &mut Map<String, Value>) -> bool {
+pub fn hide_token(context: &Context<'_>, fields: &mut Map<String, Value>) -> bool {
     match fields.get_mut("Token") {
-        Some(Value::String(token)) if !token.is_empty() && !scene.sees_secrets() => {
+        Some(Value::String(token)) if !token.is_empty() && !context.can_read_secrets() => {
             *token = HIDDEN.into();
             true
         }
@@ -50,9 +48,9 @@ pub fn hide_token(scene: &Scene<'_>, fields: &mut Map<String, Value>) -> bool {
 }
 
 /// Writes a query as JSON, with its token redacted if necessary.
-pub fn put(out: &mut Vec<u8>, scene: &Scene<'_>, id: &Id, query: &Query<'_>) {
+pub fn put(out: &mut Vec<u8>, context: &Context<'_>, id: &Id, query: &Query<'_>) {
     let mut fields = fields(query.body);
-    if !hide_token(scene, &mut fields) {
+    if !hide_token(context, &mut fields) {
         return put_plain(out, id, query);
     }
     let body = shapes::body(shapes::QUERY, &fields).unwrap_or_default();

@@ -4,7 +4,7 @@
 use quorate_wire::pattern;
 use serde_json::Value;
 
-/// What a name fills in.
+/// The values of the template variables for one requested name.
 pub struct Scope<'a> {
     /// The template's own name. It matches all names with this prefix.
     prefix: &'a str,
@@ -47,7 +47,7 @@ impl<'a> Scope<'a> {
                 continue;
             }
             let bad =
-                || format!("Bad format '{text}' in Service: only names and match(N) can stand in ${{}}");
+                || format!("Bad format '{text}' in Service: only names and match(N) are allowed in ${{}}");
             let (expression, behind) = behind.split_once('}').ok_or_else(bad)?;
             out.push_str(before);
             out.push_str(self.value(expression.trim()).ok_or_else(bad)?);

@@ -1,10 +1,13 @@
 //! Writes the catalog's records as the JSON objects of Consul's API.
 
-use quorate_realms::catalog::records::{Check, Entry, Node, Service, Session};
+use quorate_realms::catalog::records::{Check, Entry, Id, Node, Query, Service, Session};
 use quorate_realms::catalog::uuid;
 use serde_json::{Map, Value};
 
-use super::json::{Object, put_base64, put_number, put_text, put_value};
+use crate::json::{Object, put_base64, put_number, put_text, put_value};
+
+/// Shown in place of a secret to callers who may not write ACLs.
+pub const HIDDEN: &str = "<hidden>";
 
 fn put_indexes(mut object: Object<'_>, create: u64, modify: u64) {
     object.number("CreateIndex", create);
@@ -95,7 +98,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.raw("ServiceTags", service.tags);
     let mut of_service = fields(service.body);
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
-    for (name, usual) in [
+    for (name, default) in [
         ("Kind", Value::from("")),
         ("Port", 0.into()),
         ("SocketPath", "".into()),
@@ -105,14 +108,44 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
             .entry(name)
             .and_modify(|value| {
                 if value.is_null() {
-                    *value = usual.clone()
+                    *value = default.clone()
                 }
             })
-            .or_insert(usual);
+            .or_insert(default);
     }
     of_service.remove("PeerName");
     for (name, value) in of_service {
         put_value(object.name(&format!("Service{name}")), &value);
     }
     put_indexes(object, service.create, service.modify);
+}
+
+/// Writes a query as JSON. `body` writes an object with the fields of its definition.
+pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnce(&mut Vec<u8>)) {
+    let mut object = Object::begin(out);
+    object.text("ID", &uuid(id));
+    object.text("Name", query.name);
+    let mut fields = Vec::new();
+    body(&mut fields);
+    object.fields(std::str::from_utf8(&fields[1..fields.len() - 1]).expect("JSON is text"));
+    object.number("CreateIndex", query.create);
+    object.number("ModifyIndex", query.modify);
+    object.end();
+}
+
+pub fn put_plain(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
+    put_query(out, id, query, |out| out.extend_from_slice(format!("{{{}}}", query.body).as_bytes()));
+}
+
+/// Parses a UUID. Returns `None` if it is malformed.
+pub fn parse_uuid(text: &str) -> Option<Id> {
+    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
+    let mut id = [0; 16];
+    if text.len() != 36 || digits.len() != 32 {
+        return None;
+    }
+    for (byte, hex) in id.iter_mut().zip(digits.chunks(2)) {
+        *byte = u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()?;
+    }
+    Some(id)
 }

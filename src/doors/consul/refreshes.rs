@@ -21,13 +21,13 @@ pub struct Refreshes {
     next: Vec<(ConnId, u64)>,
     /// The connection of the last round, if that round had only one update.
     last: Option<ConnId>,
-    rest: Nanos,
+    not_before: Nanos,
 }
 
 impl Refreshes {
-    pub fn ask(&mut self, now: Nanos, conn: ConnId, timer: u64, payload: &[u8]) {
+    pub fn push(&mut self, now: Nanos, conn: ConnId, timer: u64, payload: &[u8]) {
         if self.last == Some(conn) {
-            self.rest = now;
+            self.not_before = now;
         }
         self.next.push((conn, timer));
         let is_old = |(at, ..): &(Nanos, u64, Vec<u8>)| at.plus(MEMORY) < now;
@@ -38,13 +38,13 @@ impl Refreshes {
     }
 
     pub fn due(&self) -> Nanos {
-        if self.next.is_empty() { Nanos::MAX } else { self.rest }
+        if self.next.is_empty() { Nanos::MAX } else { self.not_before }
     }
 
     pub fn round(&mut self, now: Nanos) -> Vec<(ConnId, u64)> {
         let all = std::mem::take(&mut self.next);
         self.last = if let [(conn, _)] = all[..] { Some(conn) } else { None };
-        self.rest = now.plus(PAUSE);
+        self.not_before = now.plus(PAUSE);
         all
     }
 

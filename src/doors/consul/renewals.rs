@@ -3,16 +3,17 @@
 use std::collections::VecDeque;
 
 use quorate_base::{ConnId, Nanos};
-use quorate_door::{Crowd, Cx, Outcome};
+use quorate_door::{Cx, Outcome};
 use quorate_realms::catalog::fields::Fields;
 use quorate_realms::catalog::rights::By;
 use quorate_realms::catalog::{ops, records, uuid};
 use quorate_realms::reply::{self, Status};
 
-use super::json::put_list;
-use super::records::put_session;
-use super::reply::{Refused, Reply};
-use super::session::{LOST, Session};
+use crate::json::put_list;
+use crate::ops::{RENEWALS, write};
+use crate::records::put_session;
+use crate::refusal::Refused;
+use crate::reply::Reply;
 
 /// The minimum interval between commands.
 const PAUSE: Nanos = Nanos(40_000_000);
@@ -27,33 +28,34 @@ struct Renewal {
 pub struct Renewals {
     next: Vec<Renewal>,
     /// The renewals of each command in flight, oldest first.
-    asked: VecDeque<Vec<Renewal>>,
-    rest: Nanos,
+    in_flight: VecDeque<Vec<Renewal>>,
+    not_before: Nanos,
 }
 
 impl Renewals {
-    pub fn ask(&mut self, conn: ConnId, by: Option<By>, id: records::Id) {
+    pub fn push(&mut self, conn: ConnId, by: Option<By>, id: records::Id) {
         self.next.push(Renewal { conn, by, id });
     }
 
     pub fn due(&self) -> Nanos {
-        if self.next.is_empty() { Nanos::MAX } else { self.rest }
+        if self.next.is_empty() { Nanos::MAX } else { self.not_before }
     }
 
     pub fn write(&mut self, cx: &mut Cx<'_>) {
         let all = std::mem::take(&mut self.next);
-        cx.write(&super::write(ops::RENEW), super::RENEWALS, |out| {
+        cx.write(&write(ops::RENEW), RENEWALS, |out| {
             for Renewal { by, id, .. } in &all {
                 By::write(*by, out);
                 out.extend_from_slice(id);
             }
         });
-        self.asked.push_back(all);
-        self.rest = cx.now.plus(PAUSE);
+        self.in_flight.push_back(all);
+        self.not_before = cx.now.plus(PAUSE);
     }
 
-    pub fn on_outcome(&mut self, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
-        let all = self.asked.pop_front().unwrap_or_default();
+    /// Calls `respond` for each renewal of the oldest command. The reply is `None` if the outcome is unknown.
+    pub fn on_outcome(&mut self, outcome: Outcome<'_>, mut respond: impl FnMut(ConnId, Option<Reply>)) {
+        let all = self.in_flight.pop_front().unwrap_or_default();
         let found = match outcome {
             Outcome::Done { mut reply, .. } => {
                 reply::Reply::take(&mut reply).filter(|reply| reply.status == Status::Ok)
@@ -62,7 +64,7 @@ impl Renewals {
         };
         let mut fields = Fields(found.map_or(&[], |found| found.body));
         for Renewal { conn, id, .. } in all {
-            let said = match fields.byte() {
+            let response = match fields.byte() {
                 Some(1) => records::Session::take(&mut fields).map(|session| {
                     let mut reply = Reply::default();
                     put_list(&mut reply.body, [session], |out, session| put_session(out, &id, &session));
@@ -80,10 +82,7 @@ impl Renewals {
                 }
                 None => None,
             };
-            crowd.visit(conn, |session, cx| match said {
-                Some(reply) => session.answer(cx, &reply),
-                None => session.refuse(cx, &Refused::new(500, LOST)),
-            });
+            respond(conn, response);
         }
     }
 }

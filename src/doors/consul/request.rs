@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use quorate_base::{Nanos, span_or_none};
 use quorate_door::Level;
-use quorate_wire::http1::{Headers, Request, accepts_gzip, decoded};
+use quorate_realms::catalog::rules::{Access, On};
+use quorate_wire::http1::{self, Headers, accepts_gzip, decoded};
 
-use super::reply::{Refused, Stopped};
-use super::routes::{self, Action, Route};
+use crate::config::DATACENTER;
+use crate::refusal::Refused;
 
 /// The maximum and the default of the `wait` parameter.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
@@ -18,15 +19,29 @@ const WAIT: Nanos = Nanos(300_000_000_000);
 const CACHED: &[&str] =
     &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
 
-/// The client's address. Handlers must read it through `Asked::from`.
+/// The permission that a route needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Right(pub On, pub Access);
+
+/// The route that a request has matched. It omits the handler, so that this module does not depend on the handlers.
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoint {
+    /// The route's position in `ROUTES`.
+    pub index: usize,
+    pub method: &'static str,
+    pub path: &'static str,
+    pub right: Right,
+}
+
+/// The client's address. Handlers must read it through `Request::from`.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller(IpAddr);
 
 #[derive(Clone, Debug)]
-pub struct Asked {
-    pub route: &'static Route,
-    /// What answers it: the route's, unless that has said otherwise.
-    pub action: Action,
+pub struct Request {
+    pub route: Endpoint,
+    /// Set once a transaction has turned out to contain only reads.
+    pub is_read_only_txn: bool,
     /// The percent-decoded path. The route's argument starts at `at`.
     pub(super) path: Vec<u8>,
     pub(super) at: usize,
@@ -40,7 +55,7 @@ pub struct Asked {
     /// The secret of the caller's token. Empty for anonymous callers.
     pub token: String,
     /// The local state was not sufficient, so the request is being retried with a linearizable read.
-    pub is_again: bool,
+    pub is_retry: bool,
     pub(super) host: Caller,
     /// The time of arrival.
     pub since: Nanos,
@@ -97,16 +112,16 @@ fn split(query: &str) -> Vec<[u32; 3]> {
 }
 
 /// Rejects namespaces and partitions, which only Consul Enterprise has.
-fn check_enterprise(route: &Route, query: &str, headers: Headers<'_, '_>) -> Result<(), Refused> {
+fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> Result<(), Refused> {
     if ["/v1/agent/", "/v1/status/"].iter().any(|start| route.path.starts_with(start)) {
         return Ok(());
     }
     for (param, header, what) in
         [("ns=", "X-Consul-Namespace", "Namespaces"), ("partition=", "X-Consul-Partition", "Partitions")]
     {
-        let is_said = |part: &str| part.strip_prefix(param).is_some_and(|value| !value.is_empty());
+        let is_set = |part: &str| part.strip_prefix(param).is_some_and(|value| !value.is_empty());
         let kind = match () {
-            () if !query.is_empty() && query.split('&').any(is_said) => {
+            () if !query.is_empty() && query.split('&').any(is_set) => {
                 format!("query parameter: {:?}", param.trim_end_matches('='))
             }
             () if !headers.first(header).is_empty() => format!("header: {header:?}"),
@@ -125,7 +140,7 @@ fn origin_form(target: &str) -> &str {
 
 /// Whether the request comes from a web page of another host. A browser on the server's host could send it without the user's
 /// knowledge, across origins or through DNS rebinding.
-pub fn is_of_foreign_page(headers: Headers<'_, '_>) -> bool {
+pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
     let host = |name| {
         let place = String::from_utf8_lossy(headers.first(name));
         let host = place.split_once("://").map_or(&*place, |(_, host)| host);
@@ -148,34 +163,40 @@ fn token<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
     }
 }
 
-impl Asked {
-    pub fn new(request: Request<'_, '_>, from: IpAddr, now: Nanos) -> Result<Asked, Refused> {
-        let target = origin_form(request.target);
+impl Request {
+    pub fn new(
+        http: http1::Request<'_, '_>,
+        from: IpAddr,
+        now: Nanos,
+        find_route: impl FnOnce(&str, &[u8]) -> Result<Endpoint, Refused>,
+    ) -> Result<Request, Refused> {
+        let target = origin_form(http.target);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let path = decoded(path.as_bytes(), false).ok_or_else(|| Refused::early(400, "400 Bad Request"))?;
         if path.iter().any(|byte| *byte < b' ' || *byte == 0x7f) {
             return Err(Refused::early(400, ""));
         }
         if !is_clean(&path) {
-            return Err(Refused::elsewhere(&cleaned(&path), query));
+            return Err(Refused::redirect(&cleaned(&path), query));
         }
-        let (route, at) = routes::find(request.method, &path)?;
-        let accepts_gzip = accepts_gzip(request.headers);
-        check_enterprise(route, query, request.headers)?;
-        let accepts_text = request.headers.first("accept").starts_with(b"text/plain");
-        let (query, body) = (query.to_owned(), request.body.into_owned());
-        let mut asked = Asked {
+        let route = find_route(http.method, &path)?;
+        let at = route.path.len();
+        let accepts_gzip = accepts_gzip(http.headers);
+        check_enterprise(&route, query, http.headers)?;
+        let accepts_text = http.headers.first("accept").starts_with(b"text/plain");
+        let (query, body) = (query.to_owned(), http.body.into_owned());
+        let mut request = Request {
             route,
-            action: route.action,
+            is_read_only_txn: false,
             path,
             at,
             params: split(&query),
             query,
             body,
             accepts_gzip,
-            is_old: request.is_old,
+            is_old: http.is_old,
             token: String::new(),
-            is_again: false,
+            is_retry: false,
             host: Caller(from),
             since: now,
             index: 0,
@@ -185,13 +206,13 @@ impl Asked {
             accepts_text,
             touched: 0,
         };
-        if asked.param("dc").is_some_and(|dc| !dc.is_empty() && dc != super::DATACENTER) {
+        if request.param("dc").is_some_and(|dc| !dc.is_empty() && dc != DATACENTER) {
             return Err(Refused::new(500, "No path to datacenter"));
         }
-        let shown = asked.param("token").filter(|token| !token.is_empty()).map(Cow::into_owned);
-        asked.token = shown.unwrap_or_else(|| token(request.headers).into_owned());
-        asked.index = asked.number("index").map_err(|_| Refused::new(400, "Invalid index"))?.unwrap_or(0);
-        Ok(asked)
+        let shown = request.param("token").filter(|token| !token.is_empty()).map(Cow::into_owned);
+        request.token = shown.unwrap_or_else(|| token(http.headers).into_owned());
+        request.index = request.number("index").map_err(|_| Refused::new(400, "Invalid index"))?.unwrap_or(0);
+        Ok(request)
     }
 
     /// The route's argument: the rest of the path after the route's prefix.
@@ -200,11 +221,11 @@ impl Asked {
     }
 
     /// The route's argument as a string. `missing` is the error text if it is empty.
-    pub fn name(&self, missing: &'static str) -> Result<&str, Stopped> {
+    pub fn name(&self, missing: &'static str) -> Result<&str, Refused> {
         match std::str::from_utf8(self.key()) {
-            Ok("") => Err(Refused::new(400, missing).into()),
+            Ok("") => Err(Refused::new(400, missing)),
             Ok(name) => Ok(name),
-            Err(_) => Err(Refused::new(400, "a name must be UTF-8").into()),
+            Err(_) => Err(Refused::new(400, "a name must be UTF-8")),
         }
     }
 
@@ -217,7 +238,7 @@ impl Asked {
 
     /// Whether the parameter is present, with or without a value.
     pub fn has(&self, name: &str) -> bool {
-        self.params().any(|(said, _)| said == name)
+        self.params().any(|(given, _)| given == name)
     }
 
     /// The parameter's first value.
@@ -226,7 +247,7 @@ impl Asked {
     }
 
     pub fn all(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
-        self.params().filter(move |(said, _)| *said == name).map(|(_, value)| {
+        self.params().filter(move |(given, _)| *given == name).map(|(_, value)| {
             let is_plain = !value.bytes().any(|byte| matches!(byte, b'%' | b'+'));
             let decoded = if is_plain { None } else { decoded(value.as_bytes(), true) };
             decoded.map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
@@ -265,8 +286,8 @@ impl Asked {
             most = span_or_none(&text).map_err(|_| bad(format!("Invalid max_stale value {text:?}")))?;
         }
         let says_stale = self.has("stale") || most > Nanos(0);
-        for (said, name) in [(says_stale, "stale"), (self.has("cached"), "cached")] {
-            if said && self.has("consistent") {
+        for (given, name) in [(says_stale, "stale"), (self.has("cached"), "cached")] {
+            if given && self.has("consistent") {
                 return Err(bad(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")));
             }
         }
@@ -304,17 +325,17 @@ impl Asked {
 
     /// Blocking queries with equal keys share one response. The key therefore covers everything that the response depends on:
     /// caller, path, parameters and encoding. It omits `index` and `wait`.
-    pub fn question(&self) -> Vec<u8> {
-        let form = [self.accepts_gzip, self.accepts_text, self.is_old, self.was_missing].map(u8::from);
+    pub fn group_key(&self) -> Vec<u8> {
+        let encoding = [self.accepts_gzip, self.accepts_text, self.is_old, self.was_missing].map(u8::from);
         let host = if self.is_by_host() { self.host.0.to_string() } else { String::new() };
         let params = self.params().filter(|(name, _)| !matches!(*name, "index" | "wait"));
         let params = params.flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
-        let mut question = form.to_vec();
+        let mut group_key = encoding.to_vec();
         for part in [self.token.as_bytes(), host.as_bytes(), &self.path].into_iter().chain(params) {
-            question.extend_from_slice(&(part.len() as u32).to_le_bytes());
-            question.extend_from_slice(part);
+            group_key.extend_from_slice(&(part.len() as u32).to_le_bytes());
+            group_key.extend_from_slice(part);
         }
-        question
+        group_key
     }
 }
 

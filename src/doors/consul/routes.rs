@@ -5,15 +5,19 @@
 
 use quorate_base::MemberChange;
 use quorate_realms::catalog::State;
+use quorate_realms::catalog::rules::Access::*;
+use quorate_realms::catalog::rules::On::*;
 
-use super::agent::{checks, facts, health as local, monitor, services};
-use super::ops::{Finish, Ops};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::rights::{Access::*, On::*, Right};
-use super::{
-    Scene, absent, acl, agent, archive, catalog, coordinates, events, health, identities, kv, operator,
-    queries, sessions, status, tokens, txn,
+use crate::agent::{self, checks, facts, health as local, monitor, services};
+use crate::context::Context;
+use crate::ops::{Ops, WriteResult};
+use crate::progress::ReadResult;
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::{Endpoint, Request, Right};
+use crate::{
+    absent, acl, archive, catalog, coordinates, events, health, identities, kv, operator, queries, sessions,
+    status, tokens, txn,
 };
 
 #[derive(Debug)]
@@ -27,22 +31,22 @@ pub struct Route {
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     /// Responds without reading the catalog.
-    Say(fn(&Asked, &Scene<'_>, &mut Reply) -> Result<(), Stopped>),
+    Local(fn(&Request, &Context<'_>, &mut Reply) -> ReadResult),
     /// Responds from the catalog. The handler supports blocking queries by calling `Reply::block_on`.
-    Read(fn(&Asked, &Scene<'_>, &State, &mut Reply) -> Result<(), Stopped>),
+    Read(fn(&Request, &Context<'_>, &State, &mut Reply) -> ReadResult),
     /// Builds operations from the request alone.
-    Write(fn(&Asked, &Scene<'_>, &mut Ops) -> Result<Finish, Stopped>),
+    Write(fn(&Request, &Context<'_>, &mut Ops) -> WriteResult),
     /// Builds operations after a linearizable read of the catalog.
-    Change(fn(&Asked, &Scene<'_>, &State, &mut Ops) -> Result<Finish, Stopped>),
+    Change(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
     /// Updates a TTL check, which usually changes nothing. The handler first runs on the local state to detect that case, and
     /// then again after a linearizable read.
-    Refresh(fn(&Asked, &Scene<'_>, &State, &mut Ops) -> Result<Finish, Stopped>),
+    Refresh(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
     /// Renews a session. See `renewals`.
     Renew,
     /// Restores a snapshot. See `archive`.
     Restore,
     /// Requests a membership change or a leadership transfer.
-    Members(fn(&Asked, &Scene<'_>) -> Result<MemberChange, Refused>),
+    Members(fn(&Request, &Context<'_>) -> Result<MemberChange, Refused>),
 }
 
 use Action::*;
@@ -60,7 +64,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/health/node/", Right(Node, ToRead), Read(health::node)),
     route("GET", "/v1/health/checks/", Right(Service, ToRead), Read(health::checks)),
     route("GET", "/v1/health/state/", Right(Node, ToRead), Read(health::state)),
-    route("GET", "/v1/catalog/datacenters", Right(Nothing, ToRead), Say(catalog::datacenters)),
+    route("GET", "/v1/catalog/datacenters", Right(Nothing, ToRead), Local(catalog::datacenters)),
     route("GET", "/v1/catalog/nodes", Right(Node, ToRead), Read(catalog::nodes)),
     route("GET", "/v1/catalog/services", Right(Service, ToRead), Read(catalog::services)),
     route("GET", "/v1/catalog/service/", Right(Service, ToRead), Read(catalog::service)),
@@ -91,7 +95,7 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/agent/health/service/name/", Right(Service, ToRead), Read(local::by_name)),
     route("PUT", "/v1/agent/maintenance", Right(Node, ToWrite), Change(services::node_maintenance)),
     route("GET", "/v1/agent/members", Right(Node, ToRead), Read(agent::members)),
-    route("GET", "/v1/agent/self", Right(Agent, ToRead), Read(agent::myself)),
+    route("GET", "/v1/agent/self", Right(Agent, ToRead), Read(agent::read_self)),
     route("GET", "/v1/query", Right(Query, ToRead), Read(queries::list)),
     route("POST", "/v1/query", Right(Query, ToWrite), Change(queries::create)),
     route("GET", "/v1/query/", Right(Query, ToRead), Read(queries::get)),
@@ -126,33 +130,33 @@ pub static ROUTES: &[Route] = &[
     route("POST", "/v1/operator/keyring", Right(Keyring, ToWrite), Read(operator::keyring)),
     route("PUT", "/v1/operator/keyring", Right(Keyring, ToWrite), Read(operator::keyring)),
     route("DELETE", "/v1/operator/keyring", Right(Keyring, ToWrite), Read(operator::keyring)),
-    route("GET", "/v1/connect/ca/roots", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("GET", "/v1/connect/ca/configuration", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("PUT", "/v1/connect/ca/configuration", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("GET", "/v1/connect/intentions", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("POST", "/v1/connect/intentions", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("GET", "/v1/connect/intentions/", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("PUT", "/v1/connect/intentions/", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("DELETE", "/v1/connect/intentions/", Right(Nothing, ToRead), Say(absent::mesh)),
+    route("GET", "/v1/connect/ca/roots", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("GET", "/v1/connect/ca/configuration", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("PUT", "/v1/connect/ca/configuration", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("GET", "/v1/connect/intentions", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("POST", "/v1/connect/intentions", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("GET", "/v1/connect/intentions/", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("PUT", "/v1/connect/intentions/", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("DELETE", "/v1/connect/intentions/", Right(Nothing, ToRead), Local(absent::mesh)),
     route("GET", "/v1/health/connect/", Right(Nothing, ToRead), Read(absent::in_mesh)),
     route("GET", "/v1/health/ingress/", Right(Nothing, ToRead), Read(absent::in_mesh)),
     route("GET", "/v1/catalog/connect/", Right(Nothing, ToRead), Read(absent::in_mesh)),
     route("GET", "/v1/catalog/gateway-services/", Right(Nothing, ToRead), Read(absent::in_mesh)),
-    route("GET", "/v1/discovery-chain/", Right(Nothing, ToRead), Say(absent::chain)),
-    route("POST", "/v1/discovery-chain/", Right(Nothing, ToRead), Say(absent::chain)),
+    route("GET", "/v1/discovery-chain/", Right(Nothing, ToRead), Local(absent::chain)),
+    route("POST", "/v1/discovery-chain/", Right(Nothing, ToRead), Local(absent::chain)),
     route("GET", "/v1/config/", Right(Nothing, ToRead), Read(absent::entries)),
-    route("DELETE", "/v1/config/", Right(Nothing, ToRead), Say(absent::delete_entry)),
+    route("DELETE", "/v1/config/", Right(Nothing, ToRead), Local(absent::delete_entry)),
     route("PUT", "/v1/config", Right(Nothing, ToRead), Write(absent::put_entry)),
     route("GET", "/v1/peerings", Right(Nothing, ToRead), Read(absent::nothing)),
-    route("GET", "/v1/peering/", Right(Nothing, ToRead), Say(absent::peer)),
-    route("DELETE", "/v1/peering/", Right(Nothing, ToRead), Say(absent::peer)),
-    route("POST", "/v1/peering/token", Right(Nothing, ToRead), Say(absent::no_peering)),
-    route("POST", "/v1/peering/establish", Right(Nothing, ToRead), Say(absent::no_peering)),
+    route("GET", "/v1/peering/", Right(Nothing, ToRead), Local(absent::peer)),
+    route("DELETE", "/v1/peering/", Right(Nothing, ToRead), Local(absent::peer)),
+    route("POST", "/v1/peering/token", Right(Nothing, ToRead), Local(absent::no_peering)),
+    route("POST", "/v1/peering/establish", Right(Nothing, ToRead), Local(absent::no_peering)),
     route("PUT", "/v1/acl/bootstrap", Right(Nothing, ToWrite), Change(tokens::bootstrap)),
-    route("GET", "/v1/acl/replication", Right(Nothing, ToRead), Say(tokens::replication)),
+    route("GET", "/v1/acl/replication", Right(Nothing, ToRead), Local(tokens::replication)),
     route("GET", "/v1/acl/tokens", Right(Acl, ToRead), Read(acl::tokens)),
     route("PUT", "/v1/acl/token", Right(Acl, ToWrite), Change(tokens::put_token)),
-    route("GET", "/v1/acl/token/self", Right(Nothing, ToRead), Read(acl::myself)),
+    route("GET", "/v1/acl/token/self", Right(Nothing, ToRead), Read(acl::read_self)),
     route("GET", "/v1/acl/token/", Right(Acl, ToRead), Read(acl::token)),
     route("PUT", "/v1/acl/token/", Right(Acl, ToWrite), Change(tokens::put_token)),
     route("DELETE", "/v1/acl/token/", Right(Acl, ToWrite), Change(tokens::delete_token)),
@@ -166,58 +170,64 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/acl/role/", Right(Acl, ToRead), Read(acl::role)),
     route("PUT", "/v1/acl/role/", Right(Acl, ToWrite), Change(acl::put_role)),
     route("DELETE", "/v1/acl/role/", Right(Acl, ToWrite), Change(tokens::delete_role)),
-    route("GET", "/v1/acl/templated-policies", Right(Acl, ToRead), Say(identities::list)),
-    route("GET", "/v1/acl/templated-policy/name/", Right(Acl, ToRead), Say(identities::read)),
-    route("POST", "/v1/acl/templated-policy/preview/", Right(Acl, ToRead), Say(identities::preview)),
-    route("GET", "/v1/acl/auth-methods", Right(Acl, ToRead), Say(tokens::none)),
-    route("PUT", "/v1/acl/auth-method", Right(Acl, ToWrite), Say(tokens::no_methods)),
-    route("GET", "/v1/acl/auth-method/", Right(Acl, ToRead), Say(tokens::missing)),
-    route("GET", "/v1/acl/binding-rules", Right(Acl, ToRead), Say(tokens::none)),
-    route("PUT", "/v1/acl/binding-rule", Right(Acl, ToWrite), Say(tokens::no_methods)),
-    route("GET", "/v1/acl/binding-rule/", Right(Acl, ToRead), Say(tokens::missing)),
-    route("POST", "/v1/acl/login", Right(Nothing, ToWrite), Say(tokens::no_methods)),
-    route("POST", "/v1/acl/logout", Right(Nothing, ToWrite), Say(tokens::logout)),
+    route("GET", "/v1/acl/templated-policies", Right(Acl, ToRead), Local(identities::list)),
+    route("GET", "/v1/acl/templated-policy/name/", Right(Acl, ToRead), Local(identities::read)),
+    route("POST", "/v1/acl/templated-policy/preview/", Right(Acl, ToRead), Local(identities::preview)),
+    route("GET", "/v1/acl/auth-methods", Right(Acl, ToRead), Local(tokens::none)),
+    route("PUT", "/v1/acl/auth-method", Right(Acl, ToWrite), Local(tokens::no_methods)),
+    route("GET", "/v1/acl/auth-method/", Right(Acl, ToRead), Local(tokens::missing)),
+    route("GET", "/v1/acl/binding-rules", Right(Acl, ToRead), Local(tokens::none)),
+    route("PUT", "/v1/acl/binding-rule", Right(Acl, ToWrite), Local(tokens::no_methods)),
+    route("GET", "/v1/acl/binding-rule/", Right(Acl, ToRead), Local(tokens::missing)),
+    route("POST", "/v1/acl/login", Right(Nothing, ToWrite), Local(tokens::no_methods)),
+    route("POST", "/v1/acl/logout", Right(Nothing, ToWrite), Local(tokens::logout)),
     route("POST", "/v1/internal/acl/authorize", Right(Query, ToRead), Read(tokens::authorize)),
-    route("GET", "/v1/agent/host", Right(Operator, ToRead), Say(facts::host)),
+    route("GET", "/v1/agent/host", Right(Operator, ToRead), Local(facts::host)),
     route("GET", "/v1/agent/metrics", Right(Agent, ToRead), Read(facts::metrics)),
     route("GET", "/v1/agent/metrics/stream", Right(Agent, ToRead), Read(facts::stream)),
-    route("GET", "/v1/agent/monitor", Right(Agent, ToRead), Say(monitor::begin)),
-    route("GET", "/v1/agent/connect/ca/roots", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("GET", "/v1/agent/connect/ca/leaf/", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("POST", "/v1/agent/connect/authorize", Right(Nothing, ToRead), Say(absent::mesh)),
-    route("GET", "/v1/agent/version", Right(Agent, ToRead), Say(agent::version)),
-    route("PUT", "/v1/agent/reload", Right(Agent, ToWrite), Say(agent::reload)),
-    route("PUT", "/v1/agent/join/", Right(Agent, ToWrite), Say(agent::join)),
-    route("PUT", "/v1/agent/leave", Right(Agent, ToWrite), Say(agent::leave)),
+    route("GET", "/v1/agent/monitor", Right(Agent, ToRead), Local(monitor::begin)),
+    route("GET", "/v1/agent/connect/ca/roots", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("GET", "/v1/agent/connect/ca/leaf/", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("POST", "/v1/agent/connect/authorize", Right(Nothing, ToRead), Local(absent::mesh)),
+    route("GET", "/v1/agent/version", Right(Agent, ToRead), Local(agent::version)),
+    route("PUT", "/v1/agent/reload", Right(Agent, ToWrite), Local(agent::reload)),
+    route("PUT", "/v1/agent/join/", Right(Agent, ToWrite), Local(agent::join)),
+    route("PUT", "/v1/agent/leave", Right(Agent, ToWrite), Local(agent::leave)),
     route("PUT", "/v1/agent/force-leave/", Right(Operator, ToWrite), Change(agent::force_leave)),
-    route("PUT", "/v1/agent/token/", Right(Agent, ToWrite), Say(agent::token)),
-    route("GET", "/v1/status/leader", Right(Nothing, ToRead), Say(status::leader)),
-    route("GET", "/v1/status/peers", Right(Nothing, ToRead), Say(status::peers)),
+    route("PUT", "/v1/agent/token/", Right(Agent, ToWrite), Local(agent::token)),
+    route("GET", "/v1/status/leader", Right(Nothing, ToRead), Local(status::leader)),
+    route("GET", "/v1/status/peers", Right(Nothing, ToRead), Local(status::peers)),
 ];
 
 /// Finds the route for a method and path.
-pub fn find(method: &str, path: &[u8]) -> Result<(&'static Route, usize), Refused> {
+pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, Refused> {
     let fits = |route: &Route| match route.path.ends_with('/') {
         true => path.starts_with(route.path.as_bytes()),
         false => path == route.path.as_bytes(),
     };
     let Some(first) = ROUTES.iter().find(|route| fits(route)) else { return Err(unknown(path)) };
-    let all = || ROUTES.iter().filter(|route| route.path == first.path);
-    if let Some(found) = all().find(|route| route.method == method) {
-        return Ok((found, found.path.len()));
+    let all = || ROUTES.iter().enumerate().filter(|(_, route)| route.path == first.path);
+    if let Some((index, &Route { method, path, right, .. })) = all().find(|(_, route)| route.method == method)
+    {
+        return Ok(Endpoint { index, method, path, right });
     }
     let allowed =
-        std::iter::once("OPTIONS").chain(all().map(|route| route.method)).collect::<Vec<_>>().join(",");
+        std::iter::once("OPTIONS").chain(all().map(|(_, route)| route.method)).collect::<Vec<_>>().join(",");
     Err(match method {
         "OPTIONS" => Refused::options(allowed),
         _ => Refused::method(method, allowed),
     })
 }
 
+/// The handler of a request.
+pub fn action(request: &Request) -> Action {
+    if request.is_read_only_txn { Read(txn::run_read_only) } else { ROUTES[request.route.index].action }
+}
+
 fn unknown(path: &[u8]) -> Refused {
     let with_slash = [path, b"/"].concat();
     if ROUTES.iter().any(|route| route.path.as_bytes() == with_slash) {
-        return Refused::elsewhere(&with_slash, "");
+        return Refused::redirect(&with_slash, "");
     }
     if path == b"/" {
         let text = "Consul Agent: UI disabled. To enable, set ui_config.enabled=true in the agent configuration and restart.";

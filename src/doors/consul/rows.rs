@@ -4,9 +4,11 @@ use quorate_wire::filter::Shape::{self, Bool, List, Map, Struct, Text, Texts, Wh
 use quorate_wire::filter::{Fields, Filter};
 use serde_json::Value;
 
-use super::json::put_value;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
+use crate::json::put_value;
+use crate::progress::{Progress, ReadResult};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
 
 const ADDRESSES: Shape = Map(&Struct(&[("Address", Text), ("Port", Whole)]));
 const WEIGHTS: Shape = Struct(&[("Passing", Whole), ("Warning", Whole)]);
@@ -75,8 +77,10 @@ pub const INSTANCE: &Fields = &[
 pub const HEALTH: &Fields = &[("Node", Struct(NODE)), ("Service", Struct(SERVICE)), ("Checks", List(CHECK))];
 
 /// Applies `?filter` to a finished body, which is an array or an object of rows.
-pub fn retain(asked: &Asked, fields: &'static Fields, reply: &mut Reply) -> Result<(), Stopped> {
-    let Some(text) = asked.param("filter").filter(|text| !text.is_empty()) else { return Ok(()) };
+pub fn retain(request: &Request, fields: &'static Fields, reply: &mut Reply) -> ReadResult {
+    let Some(text) = request.param("filter").filter(|text| !text.is_empty()) else {
+        return Ok(Progress::Done);
+    };
     let filter = Filter::new(&text, fields).map_err(|why| Refused::new(500, why))?;
     let mut rows = serde_json::from_slice(&reply.body).unwrap_or_default();
     match &mut rows {
@@ -86,5 +90,5 @@ pub fn retain(asked: &Asked, fields: &'static Fields, reply: &mut Reply) -> Resu
     }
     reply.body.clear();
     put_value(&mut reply.body, &rows);
-    Ok(())
+    Ok(Progress::Done)
 }

@@ -6,7 +6,7 @@ use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::uuid;
 use ring::hmac;
 
-/// What the node knows and nobody else.
+/// The node's secret material.
 #[derive(Clone, Default)]
 pub struct Secrets {
     /// Drawn at random when the node starts.

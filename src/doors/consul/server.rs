@@ -4,14 +4,18 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_base::Origin;
-use quorate_base::keys;
 use quorate_base::keys::{BadConfig, Listen, bad, per_address};
+use quorate_base::ports::Listener;
+use quorate_base::{Origin, keys};
 use quorate_door::probe::Net;
-use quorate_door::{Counted, Host, NodeKeys, Places, Worker};
+use quorate_door::{Counted, Host, NodeKeys, Numbered, Places, Worker};
 
-use super::rights::Guard;
-use super::{Config, Consul, IN_TLS, LISTENER, World};
+use crate::config::{Config, Guard, World};
+use crate::door::Consul;
+use crate::session::Session;
+
+pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
+pub const IN_TLS: Listener = Listener { door: Session::DOOR, nth: 1 };
 
 keys! {
     /// The settings of the Consul door.
@@ -111,12 +115,15 @@ impl quorate_door::Server for Server {
             let text = String::from_utf8((host.read)(path).map_err(refused)?).unwrap_or_default();
             config.secrets.management = text.trim().into();
             if config.secrets.management.is_empty() {
-                return Err(refused(format!("{} has no secret in it", path.display())));
+                return Err(refused(format!(
+                    "{} is empty or not UTF-8; it must contain a token's secret",
+                    path.display()
+                )));
             }
         }
         if config.guard != Guard::Off {
-            let usual = if config.guard == Guard::Allow { "allowed" } else { "denied" };
-            tracing::info!("Consul's clients need tokens; what no rule speaks of is {usual}");
+            let default = if config.guard == Guard::Allow { "allowed" } else { "denied" };
+            tracing::info!("Consul ACLs are enabled; requests that match no rule are {default}");
         }
         Ok(Server(Arc::new(config)))
     }
@@ -129,8 +136,8 @@ impl quorate_door::Server for Server {
         Consul::new(origin.lane(), self.0.clone())
     }
 
-    fn count(&self, house: &Arc<Counted>) {
-        let _ = self.0.house.0.set(house.clone());
+    fn count(&self, metrics: &Arc<Counted>) {
+        let _ = self.0.metrics.0.set(metrics.clone());
     }
 
     /// The worker wakes lane 0 when probe results arrive.

@@ -4,42 +4,31 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, span_or_none};
 use quorate_realms::catalog::fields::PutFields;
 use quorate_realms::catalog::ops::Op;
-use quorate_realms::catalog::records::{Id, Session};
+use quorate_realms::catalog::records::Session;
+use quorate_realms::catalog::rules::On;
 use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{HOST, State, uuid};
 use serde_json::{Map, Value};
 
-use super::catalog::decode;
-use super::json::{Object, put_list, put_text};
-use super::lists::Source;
-use super::ops::{Finish, Ops, Written, say_true};
-use super::records::put_session;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::rights::On;
-use super::{Scene, shapes};
+use crate::context::Context;
+use crate::json::{Object, put_list, put_text};
+use crate::lists::Source;
+use crate::ops::{Applied, Ops, Plan, WriteResult, respond_true};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::records::{parse_uuid, put_session};
+use crate::refusal::{Refused, decode_error};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes::{self, decode};
 
 const SECOND: u64 = 1_000_000_000;
 const DELAY_MAX: u64 = 60 * SECOND;
 
-/// Parses a UUID. Returns `None` if it is malformed.
-pub fn parse(text: &str) -> Option<Id> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let mut id = [0; 16];
-    if text.len() != 36 || digits.len() != 32 {
-        return None;
-    }
-    for (byte, hex) in id.iter_mut().zip(digits.chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()?;
-    }
-    Some(id)
-}
-
-pub fn create(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let object = if asked.body.is_empty() { Map::new() } else { decode(&asked.body)? };
-    let own = scene.host(asked.from(), state);
-    let node = shapes::text(&object, "Node").map_err(unfit)?;
+pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
+    let own = context.host(request.from(), state);
+    let node = shapes::text(&object, "Node").map_err(decode_error)?;
     let node = if node.is_empty() { &own.name } else { node };
     with_session(&object, node, |session| {
         if node == own.name {
@@ -47,11 +36,7 @@ pub fn create(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) ->
         }
         ops.push(&Op::Open(ops.fresh, session));
     })?;
-    Ok(created)
-}
-
-fn unfit(text: String) -> Refused {
-    Refused::new(400, format!("Request decode failed: {text}"))
+    Ok(Plan::Commit(created))
 }
 
 /// Validates a session's definition and calls `f` with its record on `node`.
@@ -60,15 +45,15 @@ pub fn with_session<T>(
     node: &str,
     f: impl FnOnce(Session<'_>) -> T,
 ) -> Result<T, Refused> {
-    let text = |name| shapes::text(object, name).map_err(unfit);
+    let text = |name| shapes::text(object, name).map_err(decode_error);
     let (name, ttl, behavior) = (text("Name")?, text("TTL")?, text("Behavior")?);
-    let delay = delay(shapes::get(object, "LockDelay")).map_err(unfit)?;
+    let delay = delay(shapes::get(object, "LockDelay")).map_err(decode_error)?;
     let span = span(ttl)?;
     let behavior = if behavior.is_empty() { "release" } else { behavior };
     if !matches!(behavior, "release" | "delete") {
         return Err(Refused::new(500, format!("Invalid Behavior setting '{behavior}'")));
     }
-    let checks = checks(object).map_err(unfit)?;
+    let checks = checks(object).map_err(decode_error)?;
 
     let mut body = Vec::new();
     let mut fields = Object::begin(&mut body);
@@ -92,9 +77,9 @@ pub fn with_session<T>(
     }))
 }
 
-fn created(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    written.check("apply failed: ")?;
-    let id = written.body.last_chunk().ok_or_else(|| Refused::new(500, "the session has no id"))?;
+fn created(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    applied.check("apply failed: ")?;
+    let id = applied.body.last_chunk().ok_or_else(|| Refused::new(500, "the session has no id"))?;
     let mut object = Object::begin(&mut reply.body);
     object.text("ID", &uuid(id));
     object.end();
@@ -172,42 +157,43 @@ fn put_checks(out: &mut Vec<u8>, checks: Option<Vec<&str>>) {
     }
 }
 
-pub fn destroy(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let id = parse(asked.name("Missing session")?).ok_or_else(|| Stopped::json("true"))?;
+pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    let Some(id) = parse_uuid(request.name("Missing session")?) else { return Ok(Plan::respond("true")) };
     ops.push(&Op::End(id));
-    Ok(say_true)
+    Ok(Plan::Commit(respond_true))
 }
 
-pub fn info(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let id = parse(asked.name("Missing session")?);
+pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let id = parse_uuid(request.name("Missing session")?);
     let found = id.and_then(|id| Some((id, state.session(&id)?)));
-    let (index, news) = (state.changed(Topic::Sessions), [Notice::Topic(Topic::Sessions as u8)]);
+    let (index, notices) = (state.changed(Topic::Sessions), [Notice::Topic(Topic::Sessions as u8)]);
     match found {
-        Some(_) => reply.since(asked, index, &news)?,
-        None => reply.since_missing(asked, index, &news)?,
+        Some(_) => ready!(reply.block_on(request, index, &notices)),
+        None => ready!(reply.block_on_missing(request, index, &notices)),
     }
-    let found = found.filter(|(_, session)| scene.sees(On::Session, session.node));
+    let found = found.filter(|(_, session)| context.can_read(On::Session, session.node));
     put_list(&mut reply.body, found, |out, (id, session)| put_session(out, &id, &session));
-    Ok(())
+    Ok(Progress::Done)
 }
 
-pub fn of_node(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let node = asked.name("Missing node name")?;
-    reply.since(asked, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)])?;
+pub fn of_node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let node = request.name("Missing node name")?;
+    ready!(reply.block_on(request, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)]));
     let source = Source::named(state, Place::Bound, &[node, ""]);
-    reply.list(asked, &[], &source, |rows, place, _| {
+    reply.list(request, &[], &source, |rows, place, _| {
         if let Some(id) = place.last_chunk()
-            && let Some(session) = state.session(id).filter(|session| scene.sees(On::Session, session.node))
+            && let Some(session) =
+                state.session(id).filter(|session| context.can_read(On::Session, session.node))
         {
             rows.add(|out| put_session(out, id, &session));
         }
     })
 }
 
-pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.since(asked, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)])?;
-    reply.list(asked, &[], &Source::named(state, Place::Sessions, &[]), |rows, id, record| {
-        let session = Session::open(record).filter(|session| scene.sees(On::Session, session.node));
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(reply.block_on(request, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)]));
+    reply.list(request, &[], &Source::named(state, Place::Sessions, &[]), |rows, id, record| {
+        let session = Session::open(record).filter(|session| context.can_read(On::Session, session.node));
         if let (Some(id), Some(session)) = (id.last_chunk(), session) {
             rows.add(|out| put_session(out, id, &session));
         }

@@ -1,10 +1,14 @@
 //! Schemas of the API's JSON objects. Input is normalized to its schema once, on arrival. Field names match regardless of case
 //! and underscores, and unknown fields are ignored.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use quorate_base::{Nanos, span_or_none};
+use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value};
 
-use super::json::{Object, put_value};
+use crate::json::{Object, put_value};
+use crate::refusal::Refused;
 
 pub struct Field {
     name: &'static str,
@@ -28,11 +32,11 @@ enum Kind {
     /// Any JSON value, with this default.
     Any(&'static str),
     /// A number with this default.
-    Usually(u64),
+    NumberOr(u64),
     /// A value of the given kind, with a default in JSON.
     Preset(&'static Kind, &'static str),
     /// A value that is omitted if empty.
-    Filled(&'static Kind),
+    OmitEmpty(&'static Kind),
 }
 
 use Kind::*;
@@ -46,16 +50,16 @@ pub const NODE: &[Field] =
     &[field("Datacenter", Text), field("TaggedAddresses", Texts), field("Meta", Texts)];
 
 const ADDRESS: &[Field] = &[field("Address", Text), field("Port", Number)];
-const WEIGHTS: &[Field] = &[field("Passing", Usually(1)), field("Warning", Usually(1))];
+const WEIGHTS: &[Field] = &[field("Passing", NumberOr(1)), field("Warning", NumberOr(1))];
 
 /// A service's fields, except `ID`, `Service` and `Tags`.
 pub const SERVICE: &[Field] = &[
-    field("Kind", Filled(&Text)),
+    field("Kind", OmitEmpty(&Text)),
     field("Address", Text),
-    field("TaggedAddresses", Filled(&Objects(ADDRESS))),
+    field("TaggedAddresses", OmitEmpty(&Objects(ADDRESS))),
     field("Meta", Texts),
-    field("Port", Filled(&Number)),
-    field("SocketPath", Filled(&Text)),
+    field("Port", OmitEmpty(&Number)),
+    field("SocketPath", OmitEmpty(&Text)),
     field("Weights", Object(WEIGHTS)),
     field("EnableTagOverride", Bool),
     field("Proxy", Any(r#"{"Mode":"","MeshGateway":{},"Expose":{}}"#)),
@@ -76,45 +80,45 @@ pub const CHECK: &[Field] = &[
 
 /// A policy's fields, except `ID` and `Name`.
 pub const POLICY: &[Field] =
-    &[field("Description", Text), field("Rules", Text), field("Datacenters", Filled(&Any("null")))];
+    &[field("Description", Text), field("Rules", Text), field("Datacenters", OmitEmpty(&Any("null")))];
 
 /// A role's fields, except `ID`, `Name` and its links.
 pub const ROLE: &[Field] = &[
     field("Description", Text),
-    field("ServiceIdentities", Filled(&Any("null"))),
-    field("NodeIdentities", Filled(&Any("null"))),
-    field("TemplatedPolicies", Filled(&Any("null"))),
+    field("ServiceIdentities", OmitEmpty(&Any("null"))),
+    field("NodeIdentities", OmitEmpty(&Any("null"))),
+    field("TemplatedPolicies", OmitEmpty(&Any("null"))),
 ];
 
 /// A token's fields, except its ids, times and links.
 pub const TOKEN: &[Field] = &[
     field("Description", Text),
-    field("ServiceIdentities", Filled(&Any("null"))),
-    field("NodeIdentities", Filled(&Any("null"))),
-    field("TemplatedPolicies", Filled(&Any("null"))),
+    field("ServiceIdentities", OmitEmpty(&Any("null"))),
+    field("NodeIdentities", OmitEmpty(&Any("null"))),
+    field("TemplatedPolicies", OmitEmpty(&Any("null"))),
     field("Local", Bool),
 ];
 
 const DEFINITION: &[Field] = &[
-    field("Interval", Filled(&Span)),
-    field("Timeout", Filled(&Span)),
-    field("DeregisterCriticalServiceAfter", Filled(&Span)),
-    field("HTTP", Filled(&Text)),
-    field("TLSServerName", Filled(&Text)),
-    field("TLSSkipVerify", Filled(&Bool)),
-    field("Header", Filled(&Any("{}"))),
-    field("Method", Filled(&Text)),
-    field("Body", Filled(&Text)),
-    field("DisableRedirects", Filled(&Bool)),
-    field("TCP", Filled(&Text)),
-    field("UDP", Filled(&Text)),
-    field("H2PING", Filled(&Text)),
-    field("H2PingUseTLS", Filled(&Bool)),
-    field("GRPC", Filled(&Text)),
-    field("GRPCUseTLS", Filled(&Bool)),
-    field("AliasNode", Filled(&Text)),
-    field("AliasService", Filled(&Text)),
-    field("TTL", Filled(&Span)),
+    field("Interval", OmitEmpty(&Span)),
+    field("Timeout", OmitEmpty(&Span)),
+    field("DeregisterCriticalServiceAfter", OmitEmpty(&Span)),
+    field("HTTP", OmitEmpty(&Text)),
+    field("TLSServerName", OmitEmpty(&Text)),
+    field("TLSSkipVerify", OmitEmpty(&Bool)),
+    field("Header", OmitEmpty(&Any("{}"))),
+    field("Method", OmitEmpty(&Text)),
+    field("Body", OmitEmpty(&Text)),
+    field("DisableRedirects", OmitEmpty(&Bool)),
+    field("TCP", OmitEmpty(&Text)),
+    field("UDP", OmitEmpty(&Text)),
+    field("H2PING", OmitEmpty(&Text)),
+    field("H2PingUseTLS", OmitEmpty(&Bool)),
+    field("GRPC", OmitEmpty(&Text)),
+    field("GRPCUseTLS", OmitEmpty(&Bool)),
+    field("AliasNode", OmitEmpty(&Text)),
+    field("AliasService", OmitEmpty(&Text)),
+    field("TTL", OmitEmpty(&Span)),
 ];
 
 /// A prepared query's fields, except `ID` and `Name`.
@@ -147,7 +151,7 @@ const FAILOVER: &[Field] =
 pub const AUTOPILOT: &[Field] = &[
     field("CleanupDeadServers", Preset(&Bool, "true")),
     field("LastContactThreshold", Preset(&Span, "\"200ms\"")),
-    field("MaxTrailingLogs", Usually(250)),
+    field("MaxTrailingLogs", NumberOr(250)),
     field("MinQuorum", Number),
     field("ServerStabilizationTime", Preset(&Span, "\"10s\"")),
     field("RedundancyZoneTag", Text),
@@ -158,39 +162,39 @@ pub const AUTOPILOT: &[Field] = &[
 /// A probe's settings: see `definitions`. The server's own `Local` field is left out, so that clients cannot set it.
 pub const PROBE: &[Field] = &[
     field("Kind", Text),
-    field("Interval", Filled(&Span)),
-    field("Timeout", Filled(&Span)),
-    field("HTTP", Filled(&Text)),
-    field("Method", Filled(&Text)),
-    field("Header", Filled(&Any("{}"))),
-    field("Body", Filled(&Text)),
-    field("DisableRedirects", Filled(&Bool)),
-    field("TCP", Filled(&Text)),
-    field("UDP", Filled(&Text)),
-    field("GRPC", Filled(&Text)),
-    field("GRPCUseTLS", Filled(&Bool)),
-    field("H2PING", Filled(&Text)),
-    field("H2PingUseTLS", Filled(&Bool)),
-    field("Args", Filled(&Any("[]"))),
-    field("AliasNode", Filled(&Text)),
-    field("AliasService", Filled(&Text)),
-    field("TLSServerName", Filled(&Text)),
-    field("TLSSkipVerify", Filled(&Bool)),
-    field("SuccessBeforePassing", Filled(&Number)),
-    field("FailuresBeforeWarning", Filled(&Number)),
-    field("FailuresBeforeCritical", Filled(&Number)),
-    field("OutputMaxSize", Filled(&Number)),
+    field("Interval", OmitEmpty(&Span)),
+    field("Timeout", OmitEmpty(&Span)),
+    field("HTTP", OmitEmpty(&Text)),
+    field("Method", OmitEmpty(&Text)),
+    field("Header", OmitEmpty(&Any("{}"))),
+    field("Body", OmitEmpty(&Text)),
+    field("DisableRedirects", OmitEmpty(&Bool)),
+    field("TCP", OmitEmpty(&Text)),
+    field("UDP", OmitEmpty(&Text)),
+    field("GRPC", OmitEmpty(&Text)),
+    field("GRPCUseTLS", OmitEmpty(&Bool)),
+    field("H2PING", OmitEmpty(&Text)),
+    field("H2PingUseTLS", OmitEmpty(&Bool)),
+    field("Args", OmitEmpty(&Any("[]"))),
+    field("AliasNode", OmitEmpty(&Text)),
+    field("AliasService", OmitEmpty(&Text)),
+    field("TLSServerName", OmitEmpty(&Text)),
+    field("TLSSkipVerify", OmitEmpty(&Bool)),
+    field("SuccessBeforePassing", OmitEmpty(&Number)),
+    field("FailuresBeforeWarning", OmitEmpty(&Number)),
+    field("FailuresBeforeCritical", OmitEmpty(&Number)),
+    field("OutputMaxSize", OmitEmpty(&Number)),
 ];
 
 /// Looks up a field, ignoring case and underscores. Returns `Null` if it is missing.
 pub fn get<'a>(object: &'a Map<String, Value>, name: &str) -> &'a Value {
-    let is_it = |said: &str| {
-        let letters = said.bytes().filter(|byte| *byte != b'_');
+    let is_it = |given: &str| {
+        let letters = given.bytes().filter(|byte| *byte != b'_');
         letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
     };
     object
         .get(name)
-        .or_else(|| object.iter().find(|(said, _)| is_it(said)).map(|(_, value)| value))
+        .or_else(|| object.iter().find(|(given, _)| is_it(given)).map(|(_, value)| value))
         .unwrap_or(&Value::Null)
 }
 
@@ -241,12 +245,12 @@ fn put(shape: &'static [Field], object: &Map<String, Value>, out: &mut Vec<u8>) 
     for Field { name, kind } in shape {
         let value = get(object, name);
         let kind = match kind {
-            Filled(_) if is_empty(value) => continue,
-            Preset(_, usual) if value.is_null() => {
-                fields.raw(name, usual);
+            OmitEmpty(_) if is_empty(value) => continue,
+            Preset(_, default) if value.is_null() => {
+                fields.raw(name, default);
                 continue;
             }
-            Filled(kind) | Preset(kind, _) => kind,
+            OmitEmpty(kind) | Preset(kind, _) => kind,
             kind => kind,
         };
         put_kind(name, kind, value, fields.name(name))?;
@@ -270,7 +274,7 @@ fn put_kind(name: &str, kind: &'static Kind, value: &Value, out: &mut Vec<u8>) -
     let (fits, missing, wanted) = match kind {
         Text => (value.is_string(), "\"\"", "string"),
         Bool => (value.is_boolean(), "false", "bool"),
-        Number | Usually(_) => (value.is_i64() || value.is_u64(), "0", "int"),
+        Number | NumberOr(_) => (value.is_i64() || value.is_u64(), "0", "int"),
         Texts => {
             let fits = value.as_object().is_some_and(|all| all.values().all(Value::is_string));
             (fits, "null", "map[string]string")
@@ -279,18 +283,18 @@ fn put_kind(name: &str, kind: &'static Kind, value: &Value, out: &mut Vec<u8>) -
             let fits = value.as_array().is_some_and(|all| all.iter().all(Value::is_string));
             (fits, "null", "[]string")
         }
-        Any(usual) => (true, *usual, ""),
+        Any(default) => (true, *default, ""),
         Object(_) | Objects(_) => (value.is_object(), "{}", "object"),
         Span => {
             let nanos = nanos(value).ok_or_else(|| mismatch(name, value, "time.Duration"))?;
             super::json::put_text(out, &shown(nanos));
             return Ok(());
         }
-        Filled(_) | Preset(..) => unreachable!("its caller has looked into it"),
+        OmitEmpty(_) | Preset(..) => unreachable!("the caller unwraps these kinds"),
     };
     let nothing = Map::new();
     match (kind, value) {
-        (Usually(usual), Value::Null) => out.extend_from_slice(usual.to_string().as_bytes()),
+        (NumberOr(default), Value::Null) => out.extend_from_slice(default.to_string().as_bytes()),
         (Object(shape), Value::Null) => put(shape, &nothing, out)?,
         (_, Value::Null) => out.extend_from_slice(missing.as_bytes()),
         _ if !fits => return Err(mismatch(name, value, wanted)),
@@ -337,6 +341,30 @@ pub fn shown(Nanos(nanos): Nanos) -> String {
             }
         }
     }
+}
+
+/// Parses a request body that holds one JSON object.
+pub fn decode(body: &[u8]) -> Result<Map<String, Value>, Refused> {
+    let bad = |why: String| Refused::new(400, format!("Request decode failed: {why}"));
+    if body.trim_ascii().is_empty() {
+        return Err(bad("EOF".into()));
+    }
+    match serde_json::from_slice(body) {
+        Ok(Value::Object(object)) => Ok(object),
+        Ok(Value::Null) => Ok(Map::new()),
+        Ok(_) => Err(bad("json: cannot unmarshal it into an object".into())),
+        Err(why) => Err(bad(why.to_string())),
+    }
+}
+
+/// Builds a record's body and appends a `Hash` field that covers the body and `more`.
+pub fn hashed_body(shape: &'static [Field], object: &Value, more: &[&[u8]]) -> Result<String, String> {
+    let mut body = body(shape, object.as_object().unwrap_or(&Map::new()))?;
+    let mut hash = Context::new(&SHA256);
+    hash.update(body.as_bytes());
+    more.iter().for_each(|part| hash.update(part));
+    body += &format!(",\"Hash\":\"{}\"", STANDARD.encode(hash.finish()));
+    Ok(body)
 }
 
 #[cfg(test)]

@@ -1,19 +1,22 @@
 //! `/v1/status/`: the addresses of the leader and its peers. Scripts poll this until there is a leader.
 
-use super::Scene;
-use super::host::shown_address;
-use super::json::{put_list, put_text};
-use super::reply::{Reply, Stopped};
-use super::request::Asked;
+use crate::context::Context;
+use crate::host::display_address;
+use crate::json::{put_list, put_text};
+use crate::progress::{Progress, ReadResult};
+use crate::reply::Reply;
+use crate::request::Request;
 
-pub fn leader(_: &Asked, scene: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
-    let members = &scene.standing.members;
-    let leader = members.iter().find(|member| Some(member.node) == scene.standing.leader);
-    put_text(&mut reply.body, leader.map_or("", shown_address));
-    Ok(())
+pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    let members = &context.standing.members;
+    let leader = members.iter().find(|member| Some(member.node) == context.standing.leader);
+    put_text(&mut reply.body, leader.map_or("", display_address));
+    Ok(Progress::Done)
 }
 
-pub fn peers(_: &Asked, scene: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
-    put_list(&mut reply.body, &scene.standing.members, |out, member| put_text(out, shown_address(member)));
-    Ok(())
+pub fn peers(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    put_list(&mut reply.body, &context.standing.members, |out, member| {
+        put_text(out, display_address(member))
+    });
+    Ok(Progress::Done)
 }

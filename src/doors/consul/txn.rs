@@ -8,15 +8,18 @@ use quorate_realms::catalog::records::{Entry, Node};
 use quorate_realms::catalog::{State, look};
 use serde_json::{Map, Value};
 
-use super::catalog::{CheckParts, ServiceParts};
-use super::json::{Object, put_list};
-use super::kv::VALUE_MAX;
-use super::ops::{Finish, Ops, Written};
-use super::records::{put_check, put_entry, put_node, put_service};
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::routes::Action;
-use super::{DATACENTER, Scene, sessions, shapes};
+use crate::catalog::{CheckParts, ServiceParts};
+use crate::config::DATACENTER;
+use crate::context::Context;
+use crate::json::{Object, put_list};
+use crate::kv::VALUE_MAX;
+use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::progress::{Progress, ReadResult};
+use crate::records::{parse_uuid, put_check, put_entry, put_node, put_service};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::shapes;
 
 const OPS_MAX: usize = 128;
 
@@ -39,28 +42,40 @@ fn verb(name: &str) -> Option<Verb> {
     })
 }
 
-pub fn run(asked: &Asked, _: &Scene<'_>, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let only_reads = read(asked, ops)?;
+pub fn run(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    let Parsed { only_reads, failures } = read(request, ops)?;
+    if !failures.is_empty() {
+        let mut reply = Reply::default();
+        put_failures(&mut reply, failures.iter().map(|(nth, why)| (*nth, &why[..])));
+        reply.body.push(b'}');
+        return Ok(Plan::Respond(reply.into()));
+    }
     ops.report();
-    if only_reads { Err(Stopped::Goes(Action::Read(answer))) } else { Ok(finish) }
+    Ok(if only_reads { Plan::ReadOnly } else { Plan::Commit(finish) })
 }
 
-/// Appends the operations of a body. True: none of them changes anything.
-fn read(asked: &Asked, ops: &mut Ops) -> Result<bool, Stopped> {
+struct Parsed {
+    only_reads: bool,
+    /// The number and error text of each invalid operation.
+    failures: Vec<(u32, String)>,
+}
+
+/// Parses the body and appends its valid operations to `ops`.
+fn read(request: &Request, ops: &mut Ops) -> Result<Parsed, Refused> {
     let bad = |why: String| Refused::new(400, format!("Failed to parse body: {why}"));
-    let all: Vec<Value> = match serde_json::from_slice(&asked.body) {
+    let all: Vec<Value> = match serde_json::from_slice(&request.body) {
         Ok(all) => all,
-        Err(_) if asked.body.is_empty() => return Err(bad("EOF".into()).into()),
-        Err(why) => return Err(bad(why.to_string()).into()),
+        Err(_) if request.body.is_empty() => return Err(bad("EOF".into())),
+        Err(why) => return Err(bad(why.to_string())),
     };
     if all.len() > OPS_MAX {
         let text = format!("Transaction contains too many operations ({} > {OPS_MAX})", all.len());
-        return Err(Refused::new(413, text).into());
+        return Err(Refused::new(413, text));
     }
     let (mut only_reads, mut failures) = (true, Vec::new());
     for (nth, one) in all.iter().enumerate() {
         let Some(object) = one.as_object() else {
-            return Err(bad("json: an operation is no object".into()).into());
+            return Err(bad("json: an operation is not an object".into()));
         };
         let kinds = ["KV", "Node", "Service", "Check"];
         let kind = kinds.into_iter().find_map(|kind| Some((kind, shapes::get(object, kind).as_object()?)));
@@ -69,7 +84,7 @@ fn read(asked: &Asked, ops: &mut Ops) -> Result<bool, Stopped> {
                 .keys()
                 .next()
                 .map_or("no operation specified".into(), |name| format!("json: unknown field {name:?}"));
-            return Err(bad(what).into());
+            return Err(bad(what));
         };
         let name = shapes::text(fields, "Verb").map_err(bad)?;
         let Some(verb) = verb(name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
@@ -86,35 +101,29 @@ fn read(asked: &Asked, ops: &mut Ops) -> Result<bool, Stopped> {
         };
         failures.extend(done.err().map(|why| (nth as u32, why)));
     }
-    if failures.is_empty() {
-        return Ok(only_reads);
-    }
-    let mut reply = Reply::default();
-    put_failures(&mut reply, failures.iter().map(|(nth, why)| (*nth, &why[..])));
-    reply.body.push(b'}');
-    Err(Stopped::Said(reply.into()))
+    Ok(Parsed { only_reads, failures })
 }
 
 /// The outer error rejects the whole request. The inner error is reported for the one invalid operation.
-type Read = Result<Result<(), String>, Stopped>;
+type ParsedOp = Result<Result<(), String>, Refused>;
 
-fn unfit(why: String) -> Refused {
+fn decode_error(why: String) -> Refused {
     Refused::new(400, format!("Failed to parse body: {why}"))
 }
 
-fn read_key(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
-    let key = shapes::text(fields, "Key").map_err(unfit)?;
-    let value = shapes::text(fields, "Value").map_err(unfit)?;
-    let value = STANDARD.decode(value).map_err(|why| unfit(format!("illegal base64 data: {why}")))?;
+fn read_key(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+    let key = shapes::text(fields, "Key").map_err(decode_error)?;
+    let value = shapes::text(fields, "Value").map_err(decode_error)?;
+    let value = STANDARD.decode(value).map_err(|why| decode_error(format!("illegal base64 data: {why}")))?;
     if value.len() > VALUE_MAX {
         let text = format!("Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)", value.len());
-        return Err(Refused::new(413, text).into());
+        return Err(Refused::new(413, text));
     }
     if key.is_empty() && !matches!(verb, Verb::DeleteTree | Verb::GetTree) {
         return Ok(Err("Must provide key".into()));
     }
-    let session = shapes::text(fields, "Session").map_err(unfit)?;
-    let known = sessions::parse(session);
+    let session = shapes::text(fields, "Session").map_err(decode_error)?;
+    let known = parse_uuid(session);
     if known.is_none() && !session.is_empty() {
         return Ok(Err(format!("invalid session {session:?}")));
     }
@@ -129,37 +138,37 @@ fn read_key(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
 }
 
 /// Returns an operation's node, service or check, and its expected `ModifyIndex`.
-fn thing(fields: &Map<String, Value>, name: &str) -> (Map<String, Value>, u64) {
-    let thing = shapes::get(fields, name).as_object().cloned().unwrap_or_default();
-    let index = shapes::get(&thing, "ModifyIndex").as_u64().unwrap_or(0);
-    (thing, index)
+fn operand(fields: &Map<String, Value>, name: &str) -> (Map<String, Value>, u64) {
+    let operand = shapes::get(fields, name).as_object().cloned().unwrap_or_default();
+    let index = shapes::get(&operand, "ModifyIndex").as_u64().unwrap_or(0);
+    (operand, index)
 }
 
-fn read_node(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
-    let (mut node, modify) = thing(fields, "Node");
+fn read_node(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+    let (mut node, modify) = operand(fields, "Node");
     if shapes::text(&node, "Datacenter").is_ok_and(str::is_empty) {
         node.insert("Datacenter".into(), DATACENTER.into());
     }
-    let text = |name| shapes::text(&node, name).map_err(unfit);
+    let text = |name| shapes::text(&node, name).map_err(decode_error);
     let (name, id, address) = (text("Node")?, text("ID")?, text("Address")?);
-    let body = shapes::body(shapes::NODE, &node).map_err(unfit)?;
+    let body = shapes::body(shapes::NODE, &node).map_err(decode_error)?;
     ops.push(&Op::Node(verb, Node { modify, name, id, address, body: &body, ..Node::default() }));
     Ok(Ok(()))
 }
 
-fn read_service(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
-    let (service, modify) = thing(fields, "Service");
+fn read_service(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+    let (service, modify) = operand(fields, "Service");
     let parts = ServiceParts::read(&service, "Service")?;
-    let node = shapes::text(fields, "Node").map_err(unfit)?;
+    let node = shapes::text(fields, "Node").map_err(decode_error)?;
     let mut record = parts.record();
     record.modify = modify;
     ops.push(&Op::Service(verb, node, record));
     Ok(Ok(()))
 }
 
-fn read_check(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Read {
-    let (check, modify) = thing(fields, "Check");
-    let node = shapes::text(&check, "Node").map_err(unfit)?;
+fn read_check(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+    let (check, modify) = operand(fields, "Check");
+    let node = shapes::text(&check, "Node").map_err(decode_error)?;
     let parts = CheckParts::read(&check, false)?;
     let mut record = parts.record(&check)?;
     record.modify = modify;
@@ -196,25 +205,30 @@ fn put_results(reply: &mut Reply, found: &[u8]) {
     reply.body.extend_from_slice(b",\"Errors\":null");
 }
 
-fn finish(_: &Asked, written: &Written<'_>, reply: &mut Reply) -> Result<(), Refused> {
-    if written.refused {
-        put_failures(reply, written.failures());
+fn finish(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+    if applied.refused {
+        put_failures(reply, applied.failures());
     } else {
-        put_results(reply, written.body);
+        put_results(reply, applied.body);
     }
     reply.body.push(b'}');
     Ok(())
 }
 
 /// Runs a read-only transaction.
-fn answer(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn run_read_only(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let mut ops = Ops::new([0; 16], None);
-    read(asked, &mut ops)?;
+    read(request, &mut ops)?;
     let (mut found, mut failures) = (Vec::new(), Vec::new());
     for (nth, op) in (0..).zip(ops.all()) {
         let looked = state
-            .judge(&scene.rights, &op)
-            .and_then(|()| look(state, &scene.rights, &op, usize::MAX, &mut found));
+            .judge(&context.rights, &op)
+            .and_then(|()| look(state, &context.rights, &op, usize::MAX, &mut found));
         failures.extend(looked.err().map(|why| (nth, why)));
     }
     match failures.is_empty() {
@@ -225,7 +239,7 @@ fn answer(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) ->
     reply.header("X-Consul-Lastcontact", "0");
     let rest = br#","Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"","NotModified":false,"Backend":0,"ResultsFilteredByACLs":"#;
     reply.body.extend_from_slice(rest);
-    reply.say(scene.rights.has_hidden() && !asked.token.is_empty());
+    reply.put_bool(context.rights.has_hidden() && !request.token.is_empty());
     reply.body.push(b'}');
-    Ok(())
+    Ok(Progress::Done)
 }

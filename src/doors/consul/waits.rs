@@ -2,21 +2,23 @@
 //! and the group shares the response. A waiting query costs only its entry in this table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_base::ConnId;
 use quorate_door::watch::{Handle, Ranges};
+use quorate_realms::catalog::State;
 use quorate_realms::catalog::topics::Notice;
 
-use super::lists::behind;
-use super::request::Asked;
+use crate::lists::prefix_end;
+use crate::request::Request;
 
 #[derive(Default)]
 pub struct Waits {
     groups: BTreeMap<u32, Group>,
-    by_question: BTreeMap<Vec<u8>, u32>,
+    by_key: BTreeMap<Vec<u8>, u32>,
     /// Maps ranges of encoded notices to the groups that watch them.
-    news: Ranges<u32>,
-    named: u32,
+    notices: Ranges<u32>,
+    last_number: u32,
     /// Groups affected by changes that the current state does not include yet.
     woken: BTreeSet<u32>,
     /// The catalog was replaced after the current state was read.
@@ -24,14 +26,14 @@ pub struct Waits {
     /// Groups to evaluate against the current state.
     due: BTreeSet<u32>,
     /// The current state is the first after a replacement, so every query gets a response.
-    pub is_other: bool,
+    pub is_replaced: bool,
 }
 
 struct Group {
-    asked: Asked,
+    request: Request,
     /// The waiting connections, each with the index that it has seen.
     waiting: BTreeMap<ConnId, u64>,
-    news: Vec<Handle>,
+    notices: Vec<Handle>,
 }
 
 /// Encodes a notice as a key of the range table.
@@ -48,42 +50,45 @@ fn place(notice: &Notice<'_>) -> Vec<u8> {
 
 impl Waits {
     /// Parks a connection until a change matches one of the encoded notices. Returns its group.
-    pub fn join(&mut self, asked: Asked, news: &[u8], conn: ConnId) -> u32 {
-        let (question, seen) = (asked.question(), asked.index);
-        let number = *self.by_question.entry(question).or_insert_with(|| {
-            self.named = self.named.wrapping_add(1);
-            self.named
+    pub fn join(&mut self, request: Request, notices: &[u8], conn: ConnId) -> u32 {
+        let (group_key, seen) = (request.group_key(), request.index);
+        let number = *self.by_key.entry(group_key).or_insert_with(|| {
+            self.last_number = self.last_number.wrapping_add(1);
+            self.last_number
         });
         let group = self.groups.entry(number).or_insert_with(|| {
             let add = |notice: Notice<'_>| {
                 let start = place(&notice);
-                let end =
-                    if let Notice::Tree(_) = notice { behind(&start) } else { [&start[..], &[0]].concat() };
-                self.news.insert(&start, Some(&end), number)
+                let end = if let Notice::Tree(_) = notice {
+                    prefix_end(&start)
+                } else {
+                    [&start[..], &[0]].concat()
+                };
+                self.notices.insert(&start, Some(&end), number)
             };
-            let news = Notice::all(news).map(add).collect();
-            Group { asked, waiting: BTreeMap::new(), news }
+            let notices = Notice::all(notices).map(add).collect();
+            Group { request, waiting: BTreeMap::new(), notices }
         });
         group.waiting.insert(conn, seen);
         number
     }
 
     /// Removes a connection from its group and returns its request.
-    pub fn leave(&mut self, number: u32, conn: ConnId) -> Option<Asked> {
+    pub fn leave(&mut self, number: u32, conn: ConnId) -> Option<Request> {
         let group = self.groups.get_mut(&number)?;
         let index = group.waiting.remove(&conn)?;
-        let asked = Asked { index, ..group.asked.clone() };
+        let request = Request { index, ..group.request.clone() };
         if group.waiting.is_empty() {
             self.remove(number);
         }
-        Some(asked)
+        Some(request)
     }
 
     fn remove(&mut self, number: u32) {
         if let Some(group) = self.groups.remove(&number) {
-            self.by_question.remove(&group.asked.question());
-            for handle in group.news {
-                self.news.remove(handle);
+            self.by_key.remove(&group.request.group_key());
+            for handle in group.notices {
+                self.notices.remove(handle);
             }
         }
         self.woken.remove(&number);
@@ -91,7 +96,7 @@ impl Waits {
     }
 
     /// Wakes the groups that a command's changes affect. Returns whether any group is woken.
-    pub fn hear(&mut self, changes: &[u8]) -> bool {
+    pub fn wake(&mut self, changes: &[u8]) -> bool {
         if self.groups.is_empty() {
             return false;
         }
@@ -104,13 +109,13 @@ impl Waits {
             let (at, woken) = (place(&notice), &mut self.woken);
             if let Notice::Tree(_) = notice {
                 // A change to a prefix also wakes all queries under it.
-                for (handle, number) in self.news.all() {
-                    if self.news.range(handle).is_some_and(|(start, _)| start.starts_with(&at)) {
+                for (handle, number) in self.notices.all() {
+                    if self.notices.range(handle).is_some_and(|(start, _)| start.starts_with(&at)) {
                         woken.insert(*number);
                     }
                 }
             }
-            self.news.find(&at, |_, number| {
+            self.notices.find(&at, |_, number| {
                 woken.insert(*number);
             });
         }
@@ -120,13 +125,13 @@ impl Waits {
     /// Wakes all groups and discards the evaluations planned for the current state.
     pub fn wake_all(&mut self) {
         self.woken.extend(self.groups.keys());
-        (self.due, self.is_other) = (BTreeSet::new(), false);
+        (self.due, self.is_replaced) = (BTreeSet::new(), false);
     }
 
     /// Called when a state arrives. It includes all changes received so far.
     pub fn on_state(&mut self) {
         self.due.append(&mut self.woken);
-        self.is_other |= std::mem::take(&mut self.has_jumped);
+        self.is_replaced |= std::mem::take(&mut self.has_jumped);
     }
 
     pub fn has_woken(&self) -> bool {
@@ -134,7 +139,7 @@ impl Waits {
     }
 
     /// The next group to evaluate, and its request. The request carries the lowest index of the group's members.
-    pub fn next(&mut self) -> Option<(u32, Asked)> {
+    pub fn next(&mut self) -> Option<(u32, Request)> {
         let (number, group) = loop {
             let number = self.due.pop_first()?;
             if let Some(group) = self.groups.get(&number) {
@@ -142,16 +147,16 @@ impl Waits {
             }
         };
         let index = group.waiting.values().min().copied().unwrap_or(0);
-        Some((number, Asked { index, ..group.asked.clone() }))
+        Some((number, Request { index, ..group.request.clone() }))
     }
 
     /// Removes and returns the members that have not seen `index`. With `None`, releases all members.
     pub fn release(&mut self, number: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&number) else { return Vec::new() };
-        let is_news = |seen: u64| index.is_none_or(|index| index > seen);
+        let is_newer = |seen: u64| index.is_none_or(|index| index > seen);
         let released =
-            group.waiting.iter().filter(|(_, seen)| is_news(**seen)).map(|(conn, _)| *conn).collect();
-        group.waiting.retain(|_, seen| !is_news(*seen));
+            group.waiting.iter().filter(|(_, seen)| is_newer(**seen)).map(|(conn, _)| *conn).collect();
+        group.waiting.retain(|_, seen| !is_newer(*seen));
         if group.waiting.is_empty() {
             self.remove(number);
         }
@@ -159,12 +164,19 @@ impl Waits {
     }
 }
 
+/// The result that a group's members receive.
+pub enum SharedResult {
+    Response(Arc<Vec<u8>>),
+    /// The response is too large to buffer. Each connection writes its own from this state.
+    State(Box<Request>, Arc<State>),
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
 
     use quorate_base::Nanos;
-    use quorate_wire::http1::{Headers, Request};
+    use quorate_wire::http1::{self, Headers};
 
     use super::*;
 
@@ -172,7 +184,7 @@ mod tests {
     /// state, saw no change, and slept until its timeout.
     #[test]
     fn a_change_behind_the_state_at_hand_is_held_against_the_next_one() {
-        let request = Request {
+        let request = http1::Request {
             method: "GET",
             target: "/v1/kv/a?index=5",
             headers: Headers(&[]),
@@ -180,14 +192,15 @@ mod tests {
             closes: false,
             is_old: false,
         };
-        let asked = Asked::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0)).unwrap();
+        let request =
+            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find).unwrap();
         let mut change = Vec::new();
         Notice::Key(b"a").write(&mut change);
         let mut waits = Waits::default();
-        let group = waits.join(asked, &change, ConnId { slot: 1, generation: 1 });
-        assert!(waits.hear(&change));
+        let group = waits.join(request, &change, ConnId { slot: 1, generation: 1 });
+        assert!(waits.wake(&change));
         waits.on_state();
-        assert!(waits.hear(&change));
+        assert!(waits.wake(&change));
         assert_eq!(waits.next().map(|(group, _)| group), Some(group));
         assert!(waits.next().is_none() && waits.has_woken());
         waits.on_state();

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use quorate_base::Index;
-use quorate_doors::consul::archive::{Back, Reader};
+use quorate_doors::consul::archive::{Importer, Reader};
 use quorate_doors::consul::usual_name;
 use quorate_drive as drive;
 use quorate_drive::config;
@@ -42,13 +42,13 @@ pub fn run(args: Args) -> Result<(), String> {
     if servers.is_empty() {
         servers.push(usual_name(config.node));
     }
-    let (catalog, back) = read(&args.file, Back::new(servers, false, args.sessions))
+    let (catalog, importer) = read(&args.file, Importer::new(servers, false, args.sessions))
         .map_err(|why| format!("{}: {why}", args.file.display()))?;
     let view = Machine::with_catalog(catalog).freeze(Index(1));
     let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
-    println!("{} up to index {}", counted(&back.taken), back.last_index);
-    if !back.left_out.is_empty() {
-        println!("left out, since there is no place for them: {}", counted(&back.left_out));
+    println!("{} up to index {}", counted(&importer.taken), importer.last_index);
+    if !importer.left_out.is_empty() {
+        println!("left out, since there is no place for them: {}", counted(&importer.left_out));
     }
     println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
     Ok(())
@@ -58,9 +58,9 @@ fn counted(all: &BTreeMap<&'static str, u64>) -> String {
     all.iter().map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
 }
 
-fn read(path: &Path, back: Back) -> Result<(Catalog, Back), String> {
+fn read(path: &Path, importer: Importer) -> Result<(Catalog, Importer), String> {
     let mut file = File::open(path).map_err(|why| why.to_string())?;
-    let (mut reader, mut import) = (Reader::new(back), Import::default());
+    let (mut reader, mut import) = (Reader::new(importer), Import::default());
     let mut part = vec![0; 64 << 10];
     loop {
         let length = file.read(&mut part).map_err(|why| why.to_string())?;
@@ -68,9 +68,9 @@ fn read(path: &Path, back: Back) -> Result<(Catalog, Back), String> {
             break;
         }
         reader.take(&part[..length])?;
-        reader.back.chunk(1).into_iter().for_each(|ops| import.take(&ops));
+        reader.importer.chunk(1).into_iter().for_each(|ops| import.take(&ops));
     }
     reader.check()?;
-    reader.back.chunk(1).into_iter().for_each(|ops| import.take(&ops));
-    Ok((import.finish(reader.back.last_index), reader.back))
+    reader.importer.chunk(1).into_iter().for_each(|ops| import.take(&ops));
+    Ok((import.finish(reader.importer.last_index), reader.importer))
 }

@@ -3,23 +3,22 @@
 use quorate_base::Nanos;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::Check;
+use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::{HOST, State};
 use serde_json::{Map, Value};
 
-use super::super::catalog::decode;
-use super::super::definitions::Definition;
-use super::super::host::Host;
-use super::super::json::Object;
-use super::super::ops::{Finish, Ops, say_nothing};
-use super::super::records::put_check;
-use super::super::reply::{Refused, Reply, Stopped};
-use super::super::request::Asked;
-use super::super::rights::{Access, On};
-use super::super::{Scene, rows, shapes};
-use super::unfit;
-
-/// The maximum stored size of a check's output, in bytes.
-pub const OUTPUT_MAX: usize = 4096;
+use crate::context::Context;
+use crate::definitions::{Definition, OUTPUT_MAX};
+use crate::host::Host;
+use crate::json::Object;
+use crate::ops::{Ops, Plan, WriteResult, respond_empty};
+use crate::progress::ReadResult;
+use crate::records::put_check;
+use crate::refusal::{Refused, decode_error};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::rows;
+use crate::shapes::{self, decode};
 
 const STATUSES: [&str; 3] = ["passing", "warning", "critical"];
 
@@ -42,9 +41,15 @@ pub struct Draft<'a> {
 
 impl Draft<'_> {
     /// Appends the registration. An existing check keeps its status and output.
-    pub fn push(&self, scene: &Scene<'_>, host: &Host, state: &State, ops: &mut Ops) -> Result<(), Refused> {
+    pub fn push(
+        &self,
+        context: &Context<'_>,
+        host: &Host,
+        state: &State,
+        ops: &mut Ops,
+    ) -> Result<(), Refused> {
         let Definition { kind, ttl, grace, ref probe, .. } = *self.definition;
-        admit(kind, scene, host)?;
+        admit(kind, context, host)?;
         let mut shown = Map::new();
         for (name, value) in [
             ("Name", self.name),
@@ -55,7 +60,7 @@ impl Draft<'_> {
         ] {
             shown.insert(name.into(), value.into());
         }
-        let body = shapes::body(shapes::CHECK, &shown).map_err(unfit)?;
+        let body = shapes::body(shapes::CHECK, &shown).map_err(decode_error)?;
         let old = state.check(&host.name, self.id);
         let status = if self.status.is_empty() { "critical" } else { self.status };
         let (status, output) = old.map_or((status, ""), |old| (old.status, old.output));
@@ -76,32 +81,30 @@ impl Draft<'_> {
 }
 
 /// Rejects check types that this server does not run for the host.
-fn admit(kind: &str, scene: &Scene<'_>, host: &Host) -> Result<(), Refused> {
+fn admit(kind: &str, context: &Context<'_>, host: &Host) -> Result<(), Refused> {
     let why = match kind {
         "docker" => {
-            "Docker checks are not run here: servers see hosts from outside; check over HTTP, TCP, UDP or gRPC what the \
-             container serves"
+            "Docker checks are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
         }
         "os_service" => {
-            "checks of OS services are not run here: servers see hosts from outside; check over HTTP, TCP, UDP or gRPC \
-             what the service serves"
+            "checks of OS services are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
         }
-        "script" if !scene.config.scripts => {
+        "script" if !context.config.scripts => {
             "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
         }
         "script" if !host.is_here => {
-            "scripts are run for a server's own host only: register this check there, or let the host refresh one with a TTL"
+            "scripts run only on a server's own host: register this check there, or let the host refresh one with a TTL"
         }
         _ => return Ok(()),
     };
     Err(Refused::new(500, why))
 }
 
-pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let object = decode(&asked.body)?;
-    let text = |name| shapes::text(&object, name).map_err(unfit);
+pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = decode(&request.body)?;
+    let text = |name| shapes::text(&object, name).map_err(decode_error);
     let (name, status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
-    let bad = |why: String| Stopped::from(Refused::new(400, why));
+    let bad = |why: String| Refused::new(400, why);
     if name.is_empty() {
         return Err(bad("Missing check name".into()));
     }
@@ -109,10 +112,10 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) 
         return Err(bad("Bad check status".into()));
     }
     let definition = Definition::read(&object).map_err(|why| bad(format!("Invalid check: {why}")))?;
-    let host = scene.agent(asked, state)?;
+    let host = context.agent(request, state)?;
     let definition = definition.with_origin(host.is_here);
     if !service.is_empty() && state.service(&host.name, service).is_none() {
-        return Err(Refused::new(404, format!("ServiceID {service:?} does not exist")).into());
+        return Err(Refused::new(404, format!("ServiceID {service:?} does not exist")));
     }
     host.register(ops);
     let ids = [text("ID")?, text("CheckID")?, name];
@@ -126,13 +129,13 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) 
         timeout: &shapes::shown(definition.timeout),
         definition: &definition,
     };
-    draft.push(scene, &host, state, ops)?;
-    Ok(say_nothing)
+    draft.push(context, &host, state, ops)?;
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// Finds the check that the path names.
-fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Check<'a>, Refused> {
-    let id = String::from_utf8_lossy(asked.key());
+fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a>, Refused> {
+    let id = String::from_utf8_lossy(request.key());
     let found = state.check(&host.name, &id).filter(|check| check.id != HOST);
     found.ok_or_else(|| {
         let text =
@@ -142,19 +145,19 @@ fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Check<'a>, R
 }
 
 /// Requires write permission on the check's service, or on the node for a node check.
-fn needs_right(check: &Check<'_>, scene: &Scene<'_>, host: &Host, state: &State) -> Result<(), Refused> {
+fn needs_right(check: &Check<'_>, context: &Context<'_>, host: &Host, state: &State) -> Result<(), Refused> {
     match state.service(&host.name, check.service) {
-        Some(service) => scene.needs(On::Service, Access::ToWrite, service.name),
-        None => scene.needs(On::Node, Access::ToWrite, &host.name),
+        Some(service) => context.needs(On::Service, Access::ToWrite, service.name),
+        None => context.needs(On::Node, Access::ToWrite, &host.name),
     }
 }
 
-pub fn deregister(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let host = scene.agent(asked, state)?;
-    let check = find(asked, &host, state)?;
-    needs_right(&check, scene, &host, state)?;
+pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let host = context.agent(request, state)?;
+    let check = find(request, &host, state)?;
+    needs_right(&check, context, &host, state)?;
     ops.push(&Op::Check(Verb::Delete, &host.name, check));
-    Ok(say_nothing)
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// Truncates an output to `OUTPUT_MAX` bytes and notes the original size.
@@ -168,72 +171,71 @@ fn cut(output: &str) -> String {
 
 /// Updates a TTL check. If status and output are unchanged, this only resets the leader's timer and bypasses the log.
 fn refresh(
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     ops: &mut Ops,
     (status, output): (&str, &str),
-) -> Result<Finish, Stopped> {
-    let host = scene.agent(asked, state)?;
-    let (old, output) = (find(asked, &host, state)?, cut(output));
+) -> WriteResult {
+    let host = context.agent(request, state)?;
+    let (old, output) = (find(request, &host, state)?, cut(output));
     // A timer reset never reaches the realm's permission check, so check here.
-    needs_right(&old, scene, &host, state)?;
+    needs_right(&old, context, &host, state)?;
     if old.ttl == 0 {
         let text = format!("CheckID {:?} does not have associated TTL", old.id);
-        return Err(Refused::new(500, text).into());
+        return Err(Refused::new(500, text));
     }
     let check = Check { id: old.id, status, output: &output, ..Check::default() };
     ops.push(&Op::Status(&host.name, check));
     match state.refresh_timer(&host.name, old.id) {
-        Some(timer) if (old.status, old.output) == (status, &output) => Err(match asked.touched {
-            touched if touched == timer => Stopped::json(""),
-            _ => Stopped::Touches(timer),
-        }),
-        _ => Ok(say_nothing),
+        Some(timer) if (old.status, old.output) == (status, &output) => {
+            Ok(if request.touched == timer { Plan::respond("") } else { Plan::Touch(timer) })
+        }
+        _ => Ok(Plan::Commit(respond_empty)),
     }
 }
 
-fn note(asked: &Asked) -> String {
-    asked.param("note").unwrap_or_default().into_owned()
+fn note(request: &Request) -> String {
+    request.param("note").unwrap_or_default().into_owned()
 }
 
-pub fn pass(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    refresh(asked, scene, state, ops, ("passing", &note(asked)))
+pub fn pass(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    refresh(request, context, state, ops, ("passing", &note(request)))
 }
 
-pub fn warn(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    refresh(asked, scene, state, ops, ("warning", &note(asked)))
+pub fn warn(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    refresh(request, context, state, ops, ("warning", &note(request)))
 }
 
-pub fn fail(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    refresh(asked, scene, state, ops, ("critical", &note(asked)))
+pub fn fail(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    refresh(request, context, state, ops, ("critical", &note(request)))
 }
 
-pub fn update(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let object = decode(&asked.body)?;
-    let text = |name| shapes::text(&object, name).map_err(unfit);
+pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = decode(&request.body)?;
+    let text = |name| shapes::text(&object, name).map_err(decode_error);
     let (status, output) = (text("Status")?, text("Output")?);
     if !is_status(status) {
-        return Err(Refused::new(400, format!("Invalid check status: '{status}'")).into());
+        return Err(Refused::new(400, format!("Invalid check status: '{status}'")));
     }
-    refresh(asked, scene, state, ops, (status, output))
+    refresh(request, context, state, ops, (status, output))
 }
 
 /// Lists the host's checks except `serfHealth`, which the servers manage.
-pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
     let mut all = Object::begin(&mut reply.body);
     for check in state.checks_of(&host.name).filter(|check| check.id != HOST) {
         let service = state.service(&host.name, check.service).unwrap_or_default();
         let (on, name) =
             if service.name.is_empty() { (On::Node, &*host.name) } else { (On::Service, service.name) };
-        if !scene.sees(on, name) {
+        if !context.can_read(on, name) {
             continue;
         }
         put_check(all.name(check.id), &host.name, &Check { create: 0, modify: 0, ..check }, &service);
     }
     all.end();
-    rows::retain(asked, rows::CHECK, reply)
+    rows::retain(request, rows::CHECK, reply)
 }
 
 /// Formats a duration of a check inside a service definition. An unset duration is empty.
@@ -242,6 +244,6 @@ pub fn shown(span: Nanos) -> String {
 }
 
 /// Returns the check's object unless it is missing or empty.
-pub fn says(check: &Value) -> Option<&Map<String, Value>> {
+pub fn non_empty(check: &Value) -> Option<&Map<String, Value>> {
     check.as_object().filter(|check| !check.is_empty())
 }

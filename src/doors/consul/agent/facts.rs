@@ -7,14 +7,16 @@ use quorate_observe::Published;
 use quorate_realms::catalog::State;
 use serde_json::{Value, json};
 
-use super::super::Scene;
-use super::super::json::put_value;
-use super::super::reply::{Refused, Reply, Stopped};
-use super::super::request::Asked;
+use crate::context::Context;
+use crate::json::put_value;
+use crate::progress::{Progress, ReadResult, ready};
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
 
 /// Reads a system file. Returns an empty string on failure.
-fn read(scene: &Scene<'_>, path: &str) -> String {
-    let read = scene.config.world.and_then(|world| (world.read)(Path::new(path)).ok());
+fn read(context: &Context<'_>, path: &str) -> String {
+    let read = context.config.world.and_then(|world| (world.read)(Path::new(path)).ok());
     String::from_utf8_lossy(&read.unwrap_or_default()).trim_end().to_owned()
 }
 
@@ -28,11 +30,11 @@ fn bytes(text: &str, name: &str) -> u64 {
     find(text, name).trim_end_matches(" kB").parse::<u64>().unwrap_or(0) << 10
 }
 
-pub fn host(_: &Asked, scene: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
-    let memory = read(scene, "/proc/meminfo");
+pub fn host(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    let memory = read(context, "/proc/meminfo");
     let [total, available, free] = ["MemTotal", "MemAvailable", "MemFree"].map(|name| bytes(&memory, name));
     let used = total.saturating_sub(available);
-    let processors: Vec<Value> = read(scene, "/proc/cpuinfo")
+    let processors: Vec<Value> = read(context, "/proc/cpuinfo")
         .split("\n\n")
         .enumerate()
         .map(|(nth, text)| {
@@ -44,9 +46,9 @@ pub fn host(_: &Asked, scene: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopp
             })
         })
         .collect();
-    let (system, uptime) = (read(scene, "/etc/os-release"), read(scene, "/proc/uptime"));
+    let (system, uptime) = (read(context, "/etc/os-release"), read(context, "/proc/uptime"));
     let uptime = uptime.split('.').next().and_then(|uptime| uptime.parse().ok()).unwrap_or(0u64);
-    let now = scene.config.world.map_or(0, |world| (world.wall_ms)());
+    let now = context.config.world.map_or(0, |world| (world.wall_ms)());
     let facts = json!({
         "Memory": {
             "total": total, "available": available, "free": free, "used": used,
@@ -56,17 +58,17 @@ pub fn host(_: &Asked, scene: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopp
         },
         "CPU": processors,
         "Host": {
-            "hostname": read(scene, "/proc/sys/kernel/hostname"), "uptime": uptime,
+            "hostname": read(context, "/proc/sys/kernel/hostname"), "uptime": uptime,
             "bootTime": (now / 1000).saturating_sub(uptime), "os": "linux", "platform": find(&system, "ID"),
             "platformVersion": find(&system, "VERSION_ID"),
-            "kernelVersion": read(scene, "/proc/sys/kernel/osrelease"), "kernelArch": std::env::consts::ARCH,
+            "kernelVersion": read(context, "/proc/sys/kernel/osrelease"), "kernelArch": std::env::consts::ARCH,
         },
         "Disk": null,
         "CollectionTime": now * 1_000_000,
         "Errors": null,
     });
     put_value(&mut reply.body, &facts);
-    Ok(())
+    Ok(Progress::Done)
 }
 
 fn gauge(name: &str, value: u64) -> Value {
@@ -87,21 +89,21 @@ fn sample(name: &str, times: &Published) -> Value {
 const INTERVAL: Nanos = Nanos(10_000_000_000);
 
 /// Sends the metrics once per interval until the client disconnects.
-pub fn stream(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    metrics(asked, scene, state, reply)?;
+pub fn stream(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(metrics(request, context, state, reply)?);
     reply.body.push(b'\n');
-    Err(Stopped::Repeats(INTERVAL))
+    Ok(Progress::Repeat(INTERVAL))
 }
 
-pub fn metrics(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    if asked.param("format").is_some_and(|format| format == "prometheus") {
-        let text = "Prometheus is not enabled since its retention time is not positive; this server's own numbers are at \
+pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    if request.param("format").is_some_and(|format| format == "prometheus") {
+        let text = "Prometheus is not enabled since its retention time is not positive; this server's metrics are at \
                     /metrics of its admin port";
-        return Err(Refused::new(415, text).into());
+        return Err(Refused::new(415, text));
     }
-    let standing = scene.standing;
+    let standing = context.standing;
     let [nodes, instances, sessions, keys] = state.sizes();
-    let status = read(scene, "/proc/self/status");
+    let status = read(context, "/proc/self/status");
     let gauges = [
         gauge("autopilot.healthy", standing.leader.is_some().into()),
         gauge("members.servers", standing.members.len() as u64),
@@ -114,11 +116,11 @@ pub fn metrics(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
         gauge("state.nodes", nodes),
         gauge("state.service_instances", instances),
     ];
-    let house = scene.config.house.0.get();
-    let samples = house.map(|house| {
-        [sample("raft.commitTime", &house.disk), sample("raft.fsm.apply", &house.apply)].to_vec()
+    let metrics = context.config.metrics.0.get();
+    let samples = metrics.map(|metrics| {
+        [sample("raft.commitTime", &metrics.disk), sample("raft.fsm.apply", &metrics.apply)].to_vec()
     });
-    let now = scene.config.world.map_or(0, |world| (world.wall_ms)());
+    let now = context.config.world.map_or(0, |world| (world.wall_ms)());
     let interval = INTERVAL.0 / 1_000_000;
     let at = date(now / interval * interval)[..19].replace('T', " ");
     let all = json!({
@@ -126,5 +128,5 @@ pub fn metrics(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Repl
         "Samples": samples.unwrap_or_default(),
     });
     put_value(&mut reply.body, &all);
-    Ok(())
+    Ok(Progress::Done)
 }

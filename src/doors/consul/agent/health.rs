@@ -1,15 +1,18 @@
 //! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status for load balancers.
 
 use quorate_realms::catalog::records::{Check, Service};
+use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::{HOST, State};
 
-use super::super::json::{Object, put_list, put_text};
-use super::super::records::fields;
-use super::super::reply::{Refused, Reply, Stopped};
-use super::super::request::Asked;
-use super::super::rights::{Access, On};
-use super::super::{Scene, health};
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
+use crate::context::Context;
+use crate::health;
+use crate::json::{Object, put_list, put_text};
+use crate::progress::{Progress, ReadResult};
+use crate::records::fields;
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
 
 /// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,64 +46,64 @@ impl Health {
 
 /// The checks of a service and its node, except `serfHealth`.
 fn checks_of<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
-    health::of_instance(state, node, service).filter(|check| check.id != HOST)
+    health::instance_checks(state, node, service).filter(|check| check.id != HOST)
 }
 
 fn worst(state: &State, node: &str, service: &str) -> Health {
     checks_of(state, node, service).map(|check| Health::of(&check)).max().unwrap_or(Health::Passing)
 }
 
-fn wants_text(asked: &Asked) -> bool {
-    asked.accepts_text || asked.param("format").is_some_and(|format| format == "text")
+fn wants_text(request: &Request) -> bool {
+    request.accepts_text || request.param("format").is_some_and(|format| format == "text")
 }
 
 /// Sets the status code and reason. If the client wants plain text, `status` replaces the body.
-fn tell(asked: &Asked, reply: &mut Reply, code: u16, status: String) {
+fn set_status(request: &Request, reply: &mut Reply, code: u16, status: String) {
     reply.status = code;
-    if wants_text(asked) {
+    if wants_text(request) {
         reply.kind = "text/plain";
         reply.body = status.clone().into_bytes();
     }
     reply.header("X-Consul-Reason", status);
 }
 
-pub fn by_id(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
-    let id = String::from_utf8_lossy(asked.key());
+pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
+    let id = String::from_utf8_lossy(request.key());
     if id.is_empty() {
-        return Err(Refused::new(500, "Missing serviceID").into());
+        return Err(Refused::new(500, "Missing serviceID"));
     }
     match state.service(&host.name, &id) {
         Some(service) => {
-            scene.needs(On::Service, Access::ToRead, service.name)?;
+            context.needs(On::Service, Access::ToRead, service.name)?;
             let health = worst(state, &host.name, service.id);
             put(&mut reply.body, state, &host.name, &service);
-            tell(asked, reply, health.code(), health.name().into());
+            set_status(request, reply, health.code(), health.name().into());
         }
         None => {
             reply.body.extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
-            tell(asked, reply, 404, format!("ServiceId {id} not found"));
+            set_status(request, reply, 404, format!("ServiceId {id} not found"));
         }
     }
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Reports the worst status among the host's instances of the service.
-pub fn by_name(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
-    let name = String::from_utf8_lossy(asked.key());
+pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
+    let name = String::from_utf8_lossy(request.key());
     if name.is_empty() {
-        return Err(Refused::new(500, "Missing service Name").into());
+        return Err(Refused::new(500, "Missing service Name"));
     }
-    scene.needs(On::Service, Access::ToRead, &*name)?;
+    context.needs(On::Service, Access::ToRead, &*name)?;
     let all: Vec<_> =
         state.services_of(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
     put_list(&mut reply.body, &all, |out, service| put(out, state, &host.name, service));
     match all.iter().map(|service| worst(state, &host.name, service.id)).max() {
-        Some(health) => tell(asked, reply, health.code(), health.name().into()),
-        None => tell(asked, reply, 404, format!("ServiceName {name} Not Found")),
+        Some(health) => set_status(request, reply, health.code(), health.name().into()),
+        None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
     }
-    Ok(())
+    Ok(Progress::Done)
 }
 
 fn put(out: &mut Vec<u8>, state: &State, node: &str, service: &Service<'_>) {

@@ -11,16 +11,19 @@ use std::sync::atomic::Ordering;
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::Node;
+use quorate_realms::catalog::rules::On;
 use quorate_realms::catalog::{HOST, State};
 
-use super::host;
-use super::json::{Object, put_list, put_value};
-use super::ops::{Finish, Ops, say_nothing};
-use super::records::fields;
-use super::reply::{Refused, Reply, Stopped};
-use super::request::Asked;
-use super::rights::{Guard, On};
-use super::{DATACENTER, Scene, VERSION, rows};
+use crate::config::{DATACENTER, Guard, VERSION};
+use crate::context::Context;
+use crate::json::{Object, put_list, put_value};
+use crate::ops::{Ops, Plan, WriteResult, respond_empty};
+use crate::progress::{Progress, ReadResult};
+use crate::records::fields;
+use crate::refusal::Refused;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::{host, rows};
 
 /// Serf's member status codes.
 const ALIVE: u64 = 1;
@@ -28,31 +31,27 @@ const LEAVING: u64 = 2;
 const LEFT: u64 = 3;
 const FAILED: u64 = 4;
 
-fn unfit(why: String) -> Refused {
-    Refused::new(400, format!("Request decode failed: {why}"))
-}
-
 /// Lists the servers. Client hosts are not members.
-pub fn members(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let is_wan = asked.param("wan").is_some_and(|wan| !wan.is_empty());
-    let all = scene.standing.members.iter().filter(|member| {
-        let node = state.node_by_id(&host::id_of(scene.standing.cluster, member.node));
-        scene.sees(On::Node, node.map_or(&host::usual_name(member.node)[..], |node| node.name))
+pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let is_wan = request.param("wan").is_some_and(|wan| !wan.is_empty());
+    let all = context.standing.members.iter().filter(|member| {
+        let node = state.node_by_id(&host::id_of(context.standing.cluster, member.node));
+        context.can_read(On::Node, node.map_or(&host::usual_name(member.node)[..], |node| node.name))
     });
     put_list(&mut reply.body, all, |out, member| {
-        put_member(out, scene, member, state, is_wan);
+        put_member(out, context, member, state, is_wan);
     });
-    rows::retain(asked, rows::MEMBER, reply)
+    rows::retain(request, rows::MEMBER, reply)
 }
 
 /// With `is_wan`, the member's name includes its datacenter.
-fn put_member(out: &mut Vec<u8>, scene: &Scene<'_>, member: &Member, state: &State, is_wan: bool) {
-    let id = host::id_of(scene.standing.cluster, member.node);
-    let (usual, (address, port)) = (host::usual_name(member.node), host::place(&member.address));
+fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
+    let id = host::id_of(context.standing.cluster, member.node);
+    let (default, (address, port)) = (host::usual_name(member.node), host::place(&member.address));
     let known = state.node_by_id(&id);
-    let node = known.unwrap_or(Node { name: &usual, address: &address, ..Node::default() });
+    let node = known.unwrap_or(Node { name: &default, address: &address, ..Node::default() });
     let has_left = host::has_left(state, node.name);
-    let status = match member.node == scene.standing.me || state.server_timer(node.name).is_some() {
+    let status = match member.node == context.standing.me || state.server_timer(node.name).is_some() {
         true if has_left => LEAVING,
         true => ALIVE,
         false if has_left || known.is_none() => LEFT,
@@ -94,8 +93,8 @@ fn put_member(out: &mut Vec<u8>, scene: &Scene<'_>, member: &Member, state: &Sta
     object.end();
 }
 
-pub fn myself(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
+pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
     let node = state.node(&host.name).unwrap_or(Node {
         name: &host.name,
         address: &host.address,
@@ -115,13 +114,13 @@ pub fn myself(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
     let address = node.address.to_string();
-    let me = scene.standing.members.iter().find(|member| member.node == scene.standing.me);
+    let me = context.standing.members.iter().find(|member| member.node == context.standing.me);
     match me.filter(|_| host.is_here) {
-        Some(me) => put_member(object.name("Member"), scene, me, state, false),
-        None => put_guest(object.name("Member"), &node, &address),
+        Some(me) => put_member(object.name("Member"), context, me, state, false),
+        None => put_client_member(object.name("Member"), &node, &address),
     }
     let mut stats = Object::begin(object.name("Stats"));
-    let leads = scene.standing.leader == Some(scene.standing.me);
+    let leads = context.standing.leader == Some(context.standing.me);
     let mut consul = Object::begin(stats.name("consul"));
     consul.text("leader", if leads { "true" } else { "false" });
     consul.text("server", "true");
@@ -131,11 +130,11 @@ pub fn myself(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply
     put_value(object.name("Meta"), &meta);
     object.raw("xDS", "null");
     object.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Writes a client's host as the member that a Consul agent on it would be.
-fn put_guest(out: &mut Vec<u8>, node: &Node<'_>, address: &str) {
+fn put_client_member(out: &mut Vec<u8>, node: &Node<'_>, address: &str) {
     let mut object = Object::begin(out);
     object.text("Name", node.name);
     object.text("Addr", address);
@@ -149,7 +148,7 @@ fn put_guest(out: &mut Vec<u8>, node: &Node<'_>, address: &str) {
     object.end();
 }
 
-pub fn version(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stopped> {
+pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let mut object = Object::begin(&mut reply.body);
     for (name, value) in
         [("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")]
@@ -157,73 +156,69 @@ pub fn version(_: &Asked, _: &Scene<'_>, reply: &mut Reply) -> Result<(), Stoppe
         object.text(name, value);
     }
     object.end();
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Does nothing, because the server has no configuration to reload.
-pub fn reload(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    Ok(())
+pub fn reload(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    Ok(Progress::Done)
 }
 
 /// Succeeds if the address already belongs to a member. This endpoint cannot add members.
-pub fn join(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    let text = String::from_utf8_lossy(asked.key());
+pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
+    let text = String::from_utf8_lossy(request.key());
     let (wanted, _) = host::place(&text);
-    if scene.standing.members.iter().any(|member| host::place(&member.address).0 == wanted) {
-        return Ok(());
+    if context.standing.members.iter().any(|member| host::place(&member.address).0 == wanted) {
+        return Ok(Progress::Done);
     }
     let text = format!(
-        "1 error occurred:\n\t* Failed to join {text}: it is no member of this cluster; a server is added with `quorate \
+        "1 error occurred:\n\t* Failed to join {text}: it is not a member of this cluster; a server is added with `quorate \
          member add`, and Consul's own agents cannot join\n\n"
     );
-    Err(Refused::new(500, text).into())
+    Err(Refused::new(500, text))
 }
 
-/// Stops the server like SIGTERM, after the `Keeper` has recorded the departure. Without ACLs, only clients on the server's own
-/// host may do this.
-pub fn leave(asked: &Asked, scene: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    if scene.config.guard == Guard::Off && !scene.is_here(asked.from()) {
-        let text = "Permission denied: without access control this server is ended from its own host only";
-        return Err(Refused::new(403, text).into());
+/// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure. Without ACLs, only clients on the server's
+/// own host may do this.
+pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
+    if context.config.guard == Guard::Off && !context.is_here(request.from()) {
+        let text =
+            "Permission denied: without access control this server can be stopped only from its own host";
+        return Err(Refused::new(403, text));
     }
-    if scene.config.world.is_none() {
-        return Err(Refused::new(500, "this server cannot be stopped from here").into());
+    if context.config.world.is_none() {
+        return Err(Refused::new(500, "this server cannot be stopped from here"));
     }
-    scene.config.leaves.store(true, Ordering::Release);
-    Ok(())
+    context.config.leaves.store(true, Ordering::Release);
+    Ok(Progress::Done)
 }
 
 /// Removes an unreachable node with its services and checks. A reachable node is kept, since it would register again.
-pub fn force_leave(
-    asked: &Asked,
-    scene: &Scene<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> Result<Finish, Stopped> {
-    let name = String::from_utf8_lossy(asked.key());
+pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let name = String::from_utf8_lossy(request.key());
     let name = name.strip_suffix(&format!(".{DATACENTER}")).unwrap_or(&name);
     let Some(node) = state.node(name) else {
-        return Err(Refused::new(500, format!("agent: No node found with name '{name}'")).into());
+        return Err(Refused::new(500, format!("agent: No node found with name '{name}'")));
     };
-    let is_server = scene
+    let is_server = context
         .standing
         .members
         .iter()
-        .any(|member| host::id_of(scene.standing.cluster, member.node) == node.id);
+        .any(|member| host::id_of(context.standing.cluster, member.node) == node.id);
     let answers = match is_server {
         true => state.server_timer(node.name).is_some(),
         false => state.check(node.name, HOST).is_none_or(|check| check.status != "critical"),
     };
     if answers {
-        return Err(Stopped::json(""));
+        return Ok(Plan::respond(""));
     }
     // `operator:write` is sufficient, so skip the realm's check for `node:write`.
     *ops = Ops::new(ops.fresh, None);
     ops.push(&Op::Node(Verb::Delete, Node { name: node.name, ..Node::default() }));
-    Ok(say_nothing)
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// Agent tokens are not used. Responds like a Consul agent with ACLs disabled.
-pub fn token(_: &Asked, _: &Scene<'_>, _: &mut Reply) -> Result<(), Stopped> {
-    Err(Refused::new(401, "ACL support disabled").into())
+pub fn token(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+    Err(Refused::new(401, "ACL support disabled"))
 }

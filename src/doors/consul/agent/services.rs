@@ -5,50 +5,54 @@ use std::net::IpAddr;
 use quorate_base::sum::hash128;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Service};
+use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::tables::key;
 use quorate_realms::catalog::topics::Notice;
 use quorate_realms::catalog::{SERVERS, State};
 use serde_json::{Map, Value, json};
 
-use super::super::catalog::{ServiceParts, decode};
-use super::super::definitions::Definition;
-use super::super::host::Host;
-use super::super::json::{Object, put_value};
-use super::super::ops::{Finish, Ops, say_nothing};
-use super::super::records::fields;
-use super::super::reply::{Refused, Reply, Stopped};
-use super::super::request::Asked;
-use super::super::rights::{Access, On};
-use super::super::{DATACENTER, Scene, rows, shapes};
 use super::checks::{self, Draft, is_status};
-use super::unfit;
+use crate::catalog::ServiceParts;
+use crate::config::DATACENTER;
+use crate::context::Context;
+use crate::definitions::Definition;
+use crate::host::Host;
+use crate::json::{Object, put_value};
+use crate::ops::{Ops, Plan, WriteResult, respond_empty};
+use crate::progress::{Progress, ReadResult};
+use crate::records::fields;
+use crate::refusal::{Refused, decode_error};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::rows;
+use crate::shapes::{self, decode};
 
-pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let mut object = decode(&asked.body)?;
+pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let mut object = decode(&request.body)?;
     // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
     if shapes::get(&object, "Meta").is_null() {
         object.insert("Meta".into(), Map::new().into());
     }
-    let bad = |why: String| Stopped::from(Refused::new(400, why));
-    if shapes::text(&object, "Name").map_err(unfit)?.is_empty() {
+    let bad = |why: String| Refused::new(400, why);
+    if shapes::text(&object, "Name").map_err(decode_error)?.is_empty() {
         return Err(bad("Missing service name".into()));
     }
     complete(&mut object).map_err(bad)?;
     let parts = ServiceParts::read(&object, "Name")?;
     let one = shapes::get(&object, "Check");
     let many = shapes::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
-    let all: Vec<_> = std::iter::once(one).chain(many).filter_map(checks::says).collect();
+    let all: Vec<_> = std::iter::once(one).chain(many).filter_map(checks::non_empty).collect();
     let definitions = all.iter().map(|check| Definition::read(check)).collect::<Result<Vec<_>, _>>();
     let definitions = definitions.map_err(|why| bad(format!("Invalid check: {why}")))?;
 
-    let host = scene.agent(asked, state)?;
+    let host = context.agent(request, state)?;
     let definitions: Vec<_> = definitions.into_iter().map(|one| one.with_origin(host.is_here)).collect();
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
     let mut ids = Vec::new();
     for (nth, (check, definition)) in all.iter().zip(&definitions).enumerate() {
-        let text = |name| shapes::text(check, name).map_err(unfit);
-        let or = |said: &str, usual: String| if said.is_empty() { usual } else { said.into() };
+        let text = |name| shapes::text(check, name).map_err(decode_error);
+        let or = |given: &str, default: String| if given.is_empty() { default } else { given.into() };
         let status = text("Status")?;
         if !status.is_empty() && !is_status(status) {
             return Err(bad("Status for checks must 'passing', 'warning', 'critical'".into()));
@@ -65,16 +69,16 @@ pub fn register(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) 
             timeout: &checks::shown(definition.timeout),
             definition,
         };
-        draft.push(scene, &host, state, ops)?;
+        draft.push(context, &host, state, ops)?;
         ids.push(id);
     }
-    if asked.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
+    if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
         let is_old = |check: &Check<'_>| !ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
         for check in state.checks_on(&host.name, parts.id).filter(is_old) {
             ops.push(&Op::Check(Verb::Delete, &host.name, check));
         }
     }
-    Ok(say_nothing)
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// Removes the sidecar's definition. It may contain a token, so it must not reach the catalog.
@@ -137,8 +141,8 @@ fn meta_fault(meta: &Map<String, Value>) -> Option<String> {
 }
 
 /// Finds the service that the path names. The `consul` service is reserved for the servers.
-fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Service<'a>, Refused> {
-    let id = String::from_utf8_lossy(asked.key());
+fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<'a>, Refused> {
+    let id = String::from_utf8_lossy(request.key());
     let found = state.service(&host.name, &id).filter(|service| service.id != SERVERS);
     found.ok_or_else(|| {
         let text =
@@ -147,20 +151,20 @@ fn find<'a>(asked: &Asked, host: &Host, state: &'a State) -> Result<Service<'a>,
     })
 }
 
-pub fn deregister(asked: &Asked, scene: &Scene<'_>, state: &State, ops: &mut Ops) -> Result<Finish, Stopped> {
-    let host = scene.agent(asked, state)?;
-    let service = find(asked, &host, state)?;
-    scene.needs(On::Service, Access::ToWrite, service.name)?;
+pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let host = context.agent(request, state)?;
+    let service = find(request, &host, state)?;
+    context.needs(On::Service, Access::ToWrite, service.name)?;
     ops.push(&Op::Service(Verb::Delete, &host.name, service));
-    Ok(say_nothing)
+    Ok(Plan::Commit(respond_empty))
 }
 
 /// The ids of the checks that mark a service or a node as under maintenance.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
-fn is_enabled(asked: &Asked) -> Result<bool, Refused> {
-    match asked.param("enable").as_deref() {
+fn is_enabled(request: &Request) -> Result<bool, Refused> {
+    match request.param("enable").as_deref() {
         None => Err(Refused::new(400, "Missing value for enable")),
         Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
         Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
@@ -169,21 +173,29 @@ fn is_enabled(asked: &Asked) -> Result<bool, Refused> {
 }
 
 /// Adds or removes a maintenance check. Enabling it again keeps the first reason.
-fn maintain(asked: &Asked, host: &Host, state: &State, service: &str, ops: &mut Ops) -> Result<(), Stopped> {
+fn maintain(
+    request: &Request,
+    host: &Host,
+    state: &State,
+    service: &str,
+    ops: &mut Ops,
+) -> Result<(), Refused> {
     let (what, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),
         id => ("service", format!("{SERVICE_MAINTENANCE}{id}")),
     };
     let check = Check { id: &id, service, status: "critical", ..Check::default() };
-    match (is_enabled(asked)?, state.check(&host.name, &id)) {
+    match (is_enabled(request)?, state.check(&host.name, &id)) {
         (true, None) => {
-            let usual = format!(
+            let default = format!(
                 "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
             );
-            let reason = asked.param("reason").filter(|reason| !reason.is_empty());
+            let reason = request.param("reason").filter(|reason| !reason.is_empty());
             let name = if service.is_empty() { "Node Maintenance Mode" } else { "Service Maintenance Mode" };
-            let shown = json!({"Name": name, "Notes": reason.unwrap_or(usual.into()), "Type": "maintenance"});
-            let body = shapes::body(shapes::CHECK, shown.as_object().expect("it is one")).map_err(unfit)?;
+            let shown =
+                json!({"Name": name, "Notes": reason.unwrap_or(default.into()), "Type": "maintenance"});
+            let body = shapes::body(shapes::CHECK, shown.as_object().expect("the value is an object"))
+                .map_err(decode_error)?;
             host.register(ops);
             ops.push(&Op::Check(Verb::Set, &host.name, Check { body: &body, ..check }));
         }
@@ -193,59 +205,54 @@ fn maintain(asked: &Asked, host: &Host, state: &State, service: &str, ops: &mut 
     Ok(())
 }
 
-pub fn maintenance(
-    asked: &Asked,
-    scene: &Scene<'_>,
-    state: &State,
-    ops: &mut Ops,
-) -> Result<Finish, Stopped> {
-    asked.name("Missing service ID")?;
-    is_enabled(asked)?;
-    let host = scene.agent(asked, state)?;
-    maintain(asked, &host, state, find(asked, &host, state)?.id, ops)?;
-    Ok(say_nothing)
+pub fn maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    request.name("Missing service ID")?;
+    is_enabled(request)?;
+    let host = context.agent(request, state)?;
+    maintain(request, &host, state, find(request, &host, state)?.id, ops)?;
+    Ok(Plan::Commit(respond_empty))
 }
 
 pub fn node_maintenance(
-    asked: &Asked,
-    scene: &Scene<'_>,
+    request: &Request,
+    context: &Context<'_>,
     state: &State,
     ops: &mut Ops,
-) -> Result<Finish, Stopped> {
-    maintain(asked, &scene.agent(asked, state)?, state, "", ops)?;
-    Ok(say_nothing)
+) -> WriteResult {
+    maintain(request, &context.agent(request, state)?, state, "", ops)?;
+    Ok(Plan::Commit(respond_empty))
 }
 
-pub fn list(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
+pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
     let mut all = Object::begin(&mut reply.body);
     let services = state.services_of(&host.name).filter(|service| service.id != SERVERS);
-    for service in services.filter(|service| scene.sees(On::Service, service.name)) {
+    for service in services.filter(|service| context.can_read(On::Service, service.name)) {
         put(all.name(service.id), &service, "");
     }
     all.end();
-    rows::retain(asked, rows::SERVICE, reply)
+    rows::retain(request, rows::SERVICE, reply)
 }
 
 /// Returns one service. With `?hash`, blocks until the service's content hash differs.
-pub fn show(asked: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    let host = scene.agent(asked, state)?;
-    let id = String::from_utf8_lossy(asked.key());
+pub fn show(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let host = context.agent(request, state)?;
+    let id = String::from_utf8_lossy(request.key());
     let Some(service) = state.service(&host.name, &id) else {
-        return Err(Refused::new(404, format!("unknown service ID: {id}")).into());
+        return Err(Refused::new(404, format!("unknown service ID: {id}")));
     };
-    scene.needs(On::Service, Access::ToRead, service.name)?;
+    context.needs(On::Service, Access::ToRead, service.name)?;
     let mut plain = Vec::new();
     put(&mut plain, &service, "");
     let hash = format!("{:x}", hash128(&plain) as u64);
-    if asked.param("hash").is_some_and(|known| known == hash) && !asked.is_due {
-        let mut news = Vec::new();
-        Notice::Node(&key(&[&host.name])).write(&mut news);
-        return Err(Stopped::Waits(news));
+    if request.param("hash").is_some_and(|known| known == hash) && !request.is_due {
+        let mut notices = Vec::new();
+        Notice::Node(&key(&[&host.name])).write(&mut notices);
+        return Ok(Progress::Wait(notices));
     }
     put(&mut reply.body, &service, &hash);
     reply.header("X-Consul-Contenthash", hash);
-    Ok(())
+    Ok(Progress::Done)
 }
 
 /// Writes a service in the agent's format, without the catalog's fields. A nonempty `hash` becomes `ContentHash`.

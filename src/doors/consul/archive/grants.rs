@@ -10,12 +10,13 @@ use quorate_realms::catalog::records::{Grant, Id};
 use quorate_wire::msgpack::{Value, put_json, put_map, put_raw};
 use serde_json::{Map, Value as Json};
 
-use super::back::{number, text};
-use crate::acl::{self, hashed};
-use crate::identities::of_identities;
+use super::format::{number, text};
+use crate::acl;
+use crate::identities::identity_rules;
 use crate::ops::Ops;
 use crate::policies::compile;
-use crate::{sessions, shapes};
+use crate::records::parse_uuid;
+use crate::shapes::{self, hashed_body};
 
 /// The seconds from Go's epoch, the year 1, to 1970.
 const EPOCH: u64 = 62_135_596_800;
@@ -52,10 +53,10 @@ pub fn put(out: &mut Vec<u8>, state: &State, place: &[u8], grant: &Grant<'_>) {
     put_map(out, fields.len());
     for (name, value) in &fields {
         put_raw(out, name.as_bytes());
-        let said = value.as_str().unwrap_or_default();
+        let given = value.as_str().unwrap_or_default();
         match &**name {
-            "Hash" => put_raw(out, &STANDARD.decode(said).unwrap_or_default()),
-            "CreateTime" | "ExpirationTime" => put_raw(out, &moment(date::read(said).unwrap_or(0))),
+            "Hash" => put_raw(out, &STANDARD.decode(given).unwrap_or_default()),
+            "CreateTime" | "ExpirationTime" => put_raw(out, &moment(date::read(given).unwrap_or(0))),
             _ => put_json(out, value),
         }
     }
@@ -66,18 +67,18 @@ pub fn take(kind: Kind, value: &Value<'_>, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;
     let of_id = if kind == Kind::Token { "AccessorID" } else { "ID" };
-    let id = sessions::parse(text(&object, of_id))?;
+    let id = parse_uuid(text(&object, of_id))?;
     let links = |name: &str| -> Vec<u8> {
         let all = object[name].as_array().into_iter().flatten();
-        all.filter_map(|link| sessions::parse(text(link, "ID"))).flatten().collect()
+        all.filter_map(|link| parse_uuid(text(link, "ID"))).flatten().collect()
     };
     let (policies, roles) = (links("Policies"), links("Roles"));
     let (shape, name, rules) = match kind {
         Kind::Policy => (shapes::POLICY, text(&object, "Name"), compile(text(&object, "Rules"))),
-        Kind::Role => (shapes::ROLE, text(&object, "Name"), of_identities(fields, "role")),
-        Kind::Token => (shapes::TOKEN, text(&object, "SecretID"), of_identities(fields, "token")),
+        Kind::Role => (shapes::ROLE, text(&object, "Name"), identity_rules(fields, "role")),
+        Kind::Token => (shapes::TOKEN, text(&object, "SecretID"), identity_rules(fields, "token")),
     };
-    let (rules, body) = (rules.ok()?, hashed(shape, &object, &[&policies, &roles]).ok()?);
+    let (rules, body) = (rules.ok()?, hashed_body(shape, &object, &[&policies, &roles]).ok()?);
     let ends = read_moment(value.get("ExpirationTime").raw()).unwrap_or(0);
     ops.push(&Op::At(number(&object, "CreateIndex"), number(&object, "ModifyIndex")));
     ops.push(&Op::Grant(

@@ -10,23 +10,13 @@
 //! | `import` | converts records into catalog operations |
 //! | `restore` | tracks an upload to `PUT /v1/snapshot` |
 
-mod back;
+mod format;
 mod grants;
+mod import;
 mod read;
-mod restore;
+pub(crate) mod restore;
 mod save;
 
-pub use back::Back;
+pub use import::Importer;
 pub use read::Reader;
-pub use restore::Restore;
-pub use save::{Saving, save};
-
-// Consul's record types.
-const REGISTRATION: u8 = 0;
-const KEY: u8 = 2;
-const SESSION: u8 = 3;
-const TOMBSTONE: u8 = 5;
-const COORDINATES: u8 = 6;
-const QUERY: u8 = 7;
-const AUTOPILOT: u8 = 9;
-const INDEX: u8 = 16;
+pub use save::save;

@@ -7,7 +7,7 @@ use quorate_wire::msgpack::Value;
 use quorate_wire::tar::{self, BLOCK};
 use ring::digest::{Context, SHA256};
 
-use super::back::Back;
+use super::import::Importer;
 
 /// The number of bytes decompressed at a time. They can expand a thousandfold.
 const STEP: usize = 4 << 10;
@@ -30,7 +30,7 @@ pub struct Reader {
     record: Vec<u8>,
     enough: usize,
     has_begun: bool,
-    pub back: Back,
+    pub importer: Importer,
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -38,7 +38,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 impl Reader {
-    pub fn new(back: Back) -> Reader {
+    pub fn new(importer: Importer) -> Reader {
         Reader {
             unzip: GzDecoder::new(Vec::new()),
             text: Vec::new(),
@@ -50,7 +50,7 @@ impl Reader {
             record: Vec::new(),
             enough: 0,
             has_begun: false,
-            back,
+            importer,
         }
     }
 
@@ -140,8 +140,8 @@ impl Reader {
             let value = Value::take(&mut next).map_err(|why| format!("failed to decode a record: {why}"))?;
             let Some(value) = value else { break };
             match std::mem::replace(&mut self.has_begun, true) {
-                true => self.back.take(kind, &value),
-                false => self.back.see_index(value.get("LastIndex").number()),
+                true => self.importer.take(kind, &value),
+                false => self.importer.see_index(value.get("LastIndex").number()),
             }
             rest = next;
         }
@@ -162,8 +162,8 @@ impl Reader {
         for name in ["meta.json", "state.bin"] {
             let found = self.sums.iter().find(|(of, _)| of == name);
             let (_, sum) = found.ok_or_else(|| format!("failed to read snapshot file: {name} is missing"))?;
-            let said = listed.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
-            if said != Some(&**sum) {
+            let given = listed.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
+            if given != Some(&**sum) {
                 return Err(format!("failed checking integrity of snapshot: hash check failed for {name:?}"));
             }
         }

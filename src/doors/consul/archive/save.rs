@@ -7,19 +7,20 @@ use quorate_realms::catalog::records::{Check, Coordinate, Entry, Grant, Node, Qu
 use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{State, uuid};
-use quorate_wire::gzip::{Gzip, Press};
 use quorate_wire::msgpack::{put_json, put_list, put_map, put_number, put_raw};
 use quorate_wire::tar;
-use ring::digest::{Context, SHA256, digest};
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use super::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, grants};
-use crate::Scene;
-use crate::host::{id_of, shown_address};
-use crate::queries::put_plain;
-use crate::records::{fields, put_check, put_node, put_service, put_session};
-use crate::reply::{Reply, Stopped};
-use crate::request::Asked;
+use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
+use super::grants;
+use crate::context::Context;
+use crate::cursor::ArchiveCursor;
+use crate::host::{display_address, id_of};
+use crate::progress::ReadResult;
+use crate::records::{fields, put_check, put_node, put_plain, put_service, put_session};
+use crate::reply::Reply;
+use crate::request::Request;
 use crate::shapes::nanos;
 
 /// The limits of one turn.
@@ -50,57 +51,23 @@ const INDEXES: &[(&str, Topic)] = &[
     ("prepared-queries", Topic::Queries),
 ];
 
-/// The position in a snapshot archive that is written over several turns.
-pub struct Saving {
-    /// The current table. `next` is the next key in it.
-    table: usize,
-    next: Vec<u8>,
-    is_measured: bool,
-    size: u64,
-    sum: Context,
-    sums: String,
-    gzip: Gzip,
-    press: Press,
-}
-
-impl Default for Saving {
-    fn default() -> Saving {
-        Saving {
-            table: 0,
-            next: Vec::new(),
-            is_measured: false,
-            size: 0,
-            sum: Context::new(&SHA256),
-            sums: String::new(),
-            gzip: Gzip::default(),
-            press: Press::default(),
-        }
-    }
-}
-
-impl std::fmt::Debug for Saving {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "an archive at table {}", self.table)
-    }
-}
-
-pub fn save(_: &Asked, scene: &Scene<'_>, state: &State, reply: &mut Reply) -> Result<(), Stopped> {
-    reply.shows(state.index().max(1));
+pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    reply.set_index(state.index().max(1));
     reply.kind = "application/x-gzip";
-    reply.write_archive(|saving, out| saving.step(scene, state, out))
+    Ok(reply.write_archive(|archive, out| archive.step(context, state, out)))
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Saving {
+impl ArchiveCursor {
     /// Does one turn's work. The first pass produces no output. Returns true after the last part.
-    fn step(&mut self, scene: &Scene<'_>, state: &State, out: &mut Vec<u8>) -> bool {
+    fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> bool {
         let mut part = Vec::new();
         let is_first = self.table == 0 && self.next.is_empty();
         if is_first && self.is_measured {
-            self.put_meta(scene, state, &mut part);
+            self.put_meta(context, state, &mut part);
         }
         let start = part.len();
         if is_first {
@@ -129,11 +96,11 @@ impl Saving {
     }
 
     /// Writes `meta.json` and the tar header of `state.bin`.
-    fn put_meta(&mut self, scene: &Scene<'_>, state: &State, out: &mut Vec<u8>) {
-        let standing = scene.standing;
+    fn put_meta(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) {
+        let standing = context.standing;
         let server = |member: &quorate_realms::Member| {
             let id = id_of(standing.cluster, member.node);
-            json!({"Suffrage": u8::from(!member.votes), "ID": id, "Address": shown_address(member)})
+            json!({"Suffrage": u8::from(!member.votes), "ID": id, "Address": display_address(member)})
         };
         let servers: Vec<Value> = standing.members.iter().map(server).collect();
         let meta = json!({
@@ -153,10 +120,10 @@ impl Saving {
     }
 
     fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> bool {
-        let (mut left, written) = (RECORDS, out.len());
+        let (mut left, start) = (RECORDS, out.len());
         while let Some(place) = PLACES.get(self.table) {
             for (key, record) in state.table(*place).ascend(Bound::Included(&self.next)) {
-                if left == 0 || out.len() - written >= BYTES {
+                if left == 0 || out.len() - start >= BYTES {
                     self.next = key.to_vec();
                     return false;
                 }

@@ -10,7 +10,8 @@ use domain::rdata::AllRecordData;
 
 use super::message::Section::{self, Additional, Answer, Authority};
 use super::message::{Owner, Response, put_name};
-use super::{Asked, Config, Found, Host, Instance, Question};
+use super::question::Question;
+use super::types::{Config, Found, Host, Instance, Lookup};
 
 const SERVERS_MAX: usize = 3;
 /// The maximum length of one string in a TXT record.
@@ -19,10 +20,10 @@ const TEXT_MAX: usize = 255;
 /// Builds the response. `serial` is the zone's serial number, the Unix time in seconds.
 pub fn answer(question: &Question, found: &Found<'_>, config: &Config, serial: u32) -> Vec<u8> {
     let mut response = Response::begin(question);
-    let (code, is_ours) = match (&question.asked, found) {
-        (Asked::Refused(code), _) => (*code, false),
-        (Asked::Foreign, _) => (Rcode::REFUSED, false),
-        (Asked::Owner(_), Found::Nothing) => (Rcode::SERVFAIL, false),
+    let (code, is_ours) = match (&question.lookup, found) {
+        (Lookup::Refused(code), _) => (*code, false),
+        (Lookup::Foreign, _) => (Rcode::REFUSED, false),
+        (Lookup::Owner(_), Found::Nothing) => (Rcode::SERVFAIL, false),
         _ => (fill(&mut response, question, found, config, serial), true),
     };
     response.finish(code, is_ours, config)
@@ -30,7 +31,7 @@ pub fn answer(question: &Question, found: &Found<'_>, config: &Config, serial: u
 
 /// An empty, truncated response that makes the client retry over TCP. It is no longer than the query.
 pub fn by_tcp(question: &Question) -> Vec<u8> {
-    let config = Config { tells_truncation: true, ..Config::default() };
+    let config = Config { sets_truncated: true, ..Config::default() };
     let mut response = Response::begin(question);
     response.cut();
     response.finish(Rcode::NOERROR, true, &config)
@@ -49,7 +50,8 @@ pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<
     match found {
         Found::Instances { all, ttl } if rtype != Rtype::SRV => {
             let alias = all.iter().find(|instance| instance.ip.is_none())?;
-            let has_addresses = all.iter().any(|instance| instance.ip.is_some_and(|ip| is_told(ip, rtype)));
+            let has_addresses =
+                all.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
             let name = alias.place().parse().ok().filter(|_| !has_addresses)?;
             Some(Alias { name, ttl: *ttl })
         }
@@ -61,10 +63,10 @@ pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<
 }
 
 /// Builds a response from the CNAME and any records that a recursor returned for its target.
-pub fn followed(question: &Question, alias: &Alias, told: &[u8], config: &Config) -> Vec<u8> {
+pub fn with_cname_target(question: &Question, alias: &Alias, upstream: &[u8], config: &Config) -> Vec<u8> {
     let mut response = Response::begin(question);
     put_alias(&mut response, alias);
-    let message = Message::from_octets(told).ok();
+    let message = Message::from_octets(upstream).ok();
     let rows = message.as_ref().and_then(|message| message.answer().ok());
     for row in rows.into_iter().flatten().flatten() {
         let Ok(Some(row)) = row.to_record::<AllRecordData<_, _>>() else { continue };
@@ -92,17 +94,17 @@ fn fill(
 ) -> Rcode {
     let Config { domain, datacenter, node_ttl, .. } = config;
     let rtype = question.rtype;
-    match (&question.asked, found) {
-        (Asked::Address(ip), _) => {
+    match (&question.lookup, found) {
+        (Lookup::Address(ip), _) => {
             let section = if fits(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
-            response.add(|response| put_address(response, section, Owner::Asked, *node_ttl, *ip));
+            response.add(|response| put_address(response, section, Owner::Question, *node_ttl, *ip));
         }
         (_, Found::Instances { all, ttl }) if !all.is_empty() => {
             if rtype == Rtype::SRV {
-                let mut told = BTreeSet::new();
+                let mut seen = BTreeSet::new();
                 for instance in all {
                     let Instance { host, address, port, .. } = instance;
-                    if told.insert((&host.node, address, port))
+                    if seen.insert((&host.node, address, port))
                         && !put_server(response, instance, *ttl, config)
                     {
                         break;
@@ -131,7 +133,7 @@ fn fill(
                 _ => unreachable!("one of the two"),
             };
             response.add(|response| {
-                response.put(Answer, Owner::Asked, Rtype::PTR, 0, |out| put_name(out, &target)).map(drop)
+                response.put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target)).map(drop)
             });
             if rtype == Rtype::SOA {
                 put_soa(response, Authority, config, serial);
@@ -202,15 +204,17 @@ fn put_alias(response: &mut Response<'_>, alias: &Alias) {
             out.extend_from_slice(alias.name.as_slice());
             Some(())
         };
-        response.put(Answer, Owner::Asked, Rtype::CNAME, alias.ttl, data).map(drop)
+        response.put(Answer, Owner::Question, Rtype::CNAME, alias.ttl, data).map(drop)
     });
 }
 
 /// Adds the distinct addresses of the instances.
 fn put_addresses(response: &mut Response<'_>, rtype: Rtype, all: &[&Instance], ttl: u32) {
-    let mut told = BTreeSet::new();
-    for ip in all.iter().filter_map(|instance| instance.ip).filter(|ip| is_told(*ip, rtype)) {
-        if told.insert(ip) && !response.add(|response| put_address(response, Answer, Owner::Asked, ttl, ip)) {
+    let mut seen = BTreeSet::new();
+    for ip in all.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
+        if seen.insert(ip)
+            && !response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip))
+        {
             return;
         }
     }
@@ -232,7 +236,7 @@ fn put_server(response: &mut Response<'_>, instance: &Instance, ttl: u32, config
             [1, *weight, *port].iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             put_name(out, &target)
         };
-        let place = response.put(Answer, Owner::Asked, Rtype::SRV, ttl, data)?;
+        let place = response.put(Answer, Owner::Question, Rtype::SRV, ttl, data)?;
         let target = Owner::At(place + 6);
         let Some(ip) = ip else { return Some(()) };
         put_address(response, Additional, target, ttl, *ip)?;
@@ -242,11 +246,11 @@ fn put_server(response: &mut Response<'_>, instance: &Instance, ttl: u32, config
 
 fn put_node(response: &mut Response<'_>, rtype: Rtype, host: &Host, ttl: u32) {
     if let Some(ip) = host.address.parse().ok().filter(|ip| fits(*ip, rtype) || rtype == Rtype::ANY) {
-        response.add(|response| put_address(response, Answer, Owner::Asked, ttl, ip));
+        response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip));
     }
     let section = if matches!(rtype, Rtype::ANY | Rtype::TXT) { Answer } else { Additional };
     if wants_addresses(rtype) || rtype == Rtype::TXT {
-        response.add(|response| put_texts(response, section, Owner::Asked, host, ttl));
+        response.add(|response| put_texts(response, section, Owner::Question, host, ttl));
     }
 }
 
@@ -277,17 +281,10 @@ pub fn wants_addresses(rtype: Rtype) -> bool {
 }
 
 /// Whether a service's address belongs in the response to a query of this type.
-fn is_told(address: IpAddr, rtype: Rtype) -> bool {
+fn is_included(address: IpAddr, rtype: Rtype) -> bool {
     fits(address, rtype) || matches!(rtype, Rtype::ANY | Rtype::TXT)
 }
 
 fn fits(address: IpAddr, rtype: Rtype) -> bool {
     rtype == if address.is_ipv4() { Rtype::A } else { Rtype::AAAA }
-}
-
-impl Instance {
-    /// The instance's address, or else its node's.
-    pub fn place(&self) -> &str {
-        if self.address.is_empty() { &self.host.address } else { &self.address }
-    }
 }

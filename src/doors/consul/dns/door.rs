@@ -6,15 +6,18 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Ends, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
-use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls};
+use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Stop, Taken, Tls};
 use quorate_realms::catalog::{STATE, State};
 use quorate_state::RealmId;
 
-use super::answer::{alias, answer, by_tcp, followed, wants_addresses};
+use super::answer::{alias, answer, by_tcp, wants_addresses, with_cname_target};
 use super::find::Finder;
+use super::names;
+use super::question::{Question, Rejected};
 use super::rate::Rate;
-use super::recursors::{Recursors, To, Waiting};
-use super::{Asked, Config, Found, LISTENER, Question, Session, Unread, asked};
+use super::recursors::{Destination, Recursors, Waiting};
+use super::session::{LISTENER, Session};
+use super::types::{Config, Found, Lookup};
 
 /// The maximum number of datagrams waiting for the catalog. Further ones are dropped, and their clients retry.
 const WAITING_MAX: usize = 4096;
@@ -22,11 +25,11 @@ const WAITING_MAX: usize = 4096;
 /// The DNS door on one edge lane.
 pub struct Dns {
     config: Arc<Config>,
-    chance: Rng,
+    rng: Rng,
     wall_ms: fn() -> u64,
     waiting: VecDeque<(Ends, Question)>,
     /// A read of the catalog is in flight for the waiting datagrams.
-    asks: bool,
+    is_reading: bool,
     /// The result of that read, kept until all of them are answered.
     state: Option<Arc<State>>,
     finder: Finder,
@@ -36,7 +39,7 @@ pub struct Dns {
 
 impl Question {
     pub fn needs_catalog(&self) -> bool {
-        !matches!(self.asked, Asked::Address(_) | Asked::Nothing | Asked::Foreign | Asked::Refused(_))
+        !matches!(self.lookup, Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_))
     }
 }
 
@@ -44,10 +47,10 @@ impl Dns {
     pub fn new(config: Arc<Config>, seed: u64, wall_ms: fn() -> u64) -> Dns {
         Dns {
             config,
-            chance: Rng::new(seed),
+            rng: Rng::new(seed),
             wall_ms,
             waiting: VecDeque::new(),
-            asks: false,
+            is_reading: false,
             state: None,
             finder: Finder::default(),
             recursors: Recursors::default(),
@@ -55,21 +58,17 @@ impl Dns {
         }
     }
 
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
     /// Returns the response, or `None` if the query was forwarded to a recursor.
     pub fn reply(
         &mut self,
         cx: &mut Cx<'_>,
         question: Question,
-        to: To,
+        to: Destination,
         state: Option<&Arc<State>>,
     ) -> Option<Vec<u8>> {
         let serial = self.serial();
         let found = match state {
-            Some(state) => self.finder.find(&question.asked, state, &self.config, cx.now, &mut self.chance),
+            Some(state) => self.finder.find(&question.lookup, state, &self.config, cx.now, &mut self.rng),
             None => Found::Nothing,
         };
         let config = &self.config;
@@ -77,18 +76,18 @@ impl Dns {
             return Some(answer(&question, &found, config, serial));
         }
         let is_foreign =
-            matches!((&question.asked, &found), (Asked::Foreign | Asked::Owner(_), Found::Nothing));
+            matches!((&question.lookup, &found), (Lookup::Foreign | Lookup::Owner(_), Found::Nothing));
         let alias = alias(&question, &found, config).filter(|alias| {
             // Never forward a name in our own domain: the recursor could send the query back here.
             wants_addresses(question.rtype)
-                && asked::asked(&alias.name, question.rtype, config) == Asked::Foreign
+                && names::parse(&alias.name, question.rtype, config) == Lookup::Foreign
         });
         if !is_foreign && alias.is_none() {
             return Some(answer(&question, &found, config, serial));
         }
         let waiting = Waiting::new(question, to, alias);
-        let asked = self.recursors.ask(cx, &config.recursors, &mut self.chance, waiting);
-        asked.err().map(|waiting| self.failure(waiting))
+        let sent = self.recursors.forward(cx, &config.recursors, &mut self.rng, waiting);
+        sent.err().map(|waiting| self.failure(waiting))
     }
 
     fn serial(&self) -> u32 {
@@ -98,27 +97,27 @@ impl Dns {
     /// The response when no recursor has answered.
     fn failure(&self, mut waiting: Box<Waiting>) -> Vec<u8> {
         if let Some(alias) = &waiting.alias {
-            return followed(&waiting.question, alias, &[], &self.config);
+            return with_cname_target(&waiting.question, alias, &[], &self.config);
         }
         waiting.question.fail();
         answer(&waiting.question, &Found::Nothing, &self.config, self.serial())
     }
 
-    fn ask(&mut self, crowd: &mut impl Crowd<Session>) {
-        if !self.asks && self.state.is_none() && !self.waiting.is_empty() {
-            self.asks = true;
+    fn read_state(&mut self, crowd: &mut impl Crowd<Session>) {
+        if !self.is_reading && self.state.is_none() && !self.waiting.is_empty() {
+            self.is_reading = true;
             crowd.speak(|cx| cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(STATE)));
         }
     }
 
     /// Answers as many waiting datagrams as the turn has time for.
-    fn tell(&mut self, crowd: &mut impl Crowd<Session>) {
+    fn answer_waiting(&mut self, crowd: &mut impl Crowd<Session>) {
         while let Some(state) = self.state.clone()
             && let Some((from, question)) = self.waiting.pop_front()
         {
             let mut length = 0;
             crowd.speak(|cx| {
-                if let Some(answer) = self.reply(cx, question, To::Datagram(from), Some(&state)) {
+                if let Some(answer) = self.reply(cx, question, Destination::Datagram(from), Some(&state)) {
                     length = answer.len();
                     cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&answer));
                 }
@@ -133,15 +132,15 @@ impl Dns {
     fn on_datagram(&mut self, cx: &mut Cx<'_>, from: Ends, bytes: &[u8]) {
         let question = match Question::read(bytes, true, &self.config) {
             Ok(question) => question,
-            Err(Unread::Said(refusal)) => {
+            Err(Rejected::Respond(refusal)) => {
                 return cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&refusal));
             }
-            Err(Unread::Silence) => return,
+            Err(Rejected::Ignore) => return,
         };
         if self.config.rate > 0 && !self.rate.admits(cx.now, from.remote.ip(), self.config.rate) {
             cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&by_tcp(&question)));
         } else if !question.needs_catalog() {
-            if let Some(answer) = self.reply(cx, question, To::Datagram(from), None) {
+            if let Some(answer) = self.reply(cx, question, Destination::Datagram(from), None) {
                 cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&answer));
             }
         } else if self.waiting.len() < WAITING_MAX {
@@ -149,22 +148,22 @@ impl Dns {
         }
     }
 
-    fn send(to: To, answer: &[u8], crowd: &mut impl Crowd<Session>) {
+    fn send(to: Destination, answer: &[u8], crowd: &mut impl Crowd<Session>) {
         match to {
-            To::Datagram(to) => {
+            Destination::Datagram(to) => {
                 crowd.speak(|cx| cx.send_datagram(LISTENER, to, |out| out.extend_from_slice(answer)));
             }
-            To::Connection(conn) => {
-                crowd.visit(conn, |session, cx| session.say(cx, answer));
+            Destination::Connection(conn) => {
+                crowd.visit(conn, |session, cx| session.respond(cx, answer));
             }
         }
     }
 
     /// Tries the next recursor after an error or a timeout.
-    fn ask_next(&mut self, waiting: Box<Waiting>, crowd: &mut impl Crowd<Session>) {
+    fn forward_to_next(&mut self, waiting: Box<Waiting>, crowd: &mut impl Crowd<Session>) {
         let mut failed = None;
         crowd.speak(|cx| {
-            failed = self.recursors.ask(cx, &self.config.recursors, &mut self.chance, waiting).err();
+            failed = self.recursors.forward(cx, &self.config.recursors, &mut self.rng, waiting).err();
         });
         if let Some(waiting) = failed {
             Dns::send(waiting.to, &self.failure(waiting), crowd);
@@ -188,24 +187,54 @@ impl Door for Dns {
     }
 
     fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
-        session.on_bytes(self, cx, bytes)
+        let mut rest = bytes;
+        let stop = loop {
+            if session.is_busy || cx.is_hanging_up() {
+                break Stop::Session;
+            }
+            let Some((length, behind)) = rest.split_first_chunk() else { break Stop::Frame(2) };
+            let length = usize::from(u16::from_be_bytes(*length));
+            let Some((message, behind)) = behind.split_at_checked(length) else {
+                break Stop::Frame(2 + length);
+            };
+            if !cx.admits() {
+                break Stop::Permits;
+            }
+            rest = behind;
+            match Question::read(message, false, &self.config) {
+                Ok(question) => {
+                    session.is_busy = true;
+                    if question.needs_catalog() {
+                        cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(STATE));
+                        session.question = Some(question);
+                    } else if let Some(answer) =
+                        self.reply(cx, question, Destination::Connection(cx.conn), None)
+                    {
+                        session.respond(cx, &answer);
+                    }
+                }
+                Err(Rejected::Respond(refusal)) => session.respond(cx, &refusal),
+                Err(Rejected::Ignore) => cx.hang_up("the message is not a DNS query"),
+            }
+        };
+        Taken { bytes: bytes.len() - rest.len(), stop }
     }
 
     fn on_datagrams(&mut self, at: Listener, all: &Datagrams, crowd: &mut impl Crowd<Session>) {
         if !at.is_to_ask() {
             crowd.speak(|cx| all.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes)));
-            return self.ask(crowd);
+            return self.read_state(crowd);
         }
         for (from, bytes) in all.iter() {
             match self.recursors.on_answer(from.remote, bytes, &self.config.recursors) {
                 Some((waiting, true)) => {
                     let answer = match &waiting.alias {
-                        Some(alias) => followed(&waiting.question, alias, bytes, &self.config),
+                        Some(alias) => with_cname_target(&waiting.question, alias, bytes, &self.config),
                         None => [&waiting.question.bytes()[..2], &bytes[2..]].concat(),
                     };
                     Dns::send(waiting.to, &answer, crowd);
                 }
-                Some((waiting, false)) => self.ask_next(waiting, crowd),
+                Some((waiting, false)) => self.forward_to_next(waiting, crowd),
                 None => {}
             }
         }
@@ -214,16 +243,21 @@ impl Door for Dns {
     fn on_outcome(&mut self, _: &mut Session, _: &mut Cx<'_>, _: u64, _: Outcome<'_>) {}
 
     fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, answer: Answer<'_>) {
-        session.on_answer(self, cx, answer);
+        let (Some(question), Answer::Catalog(state)) = (session.question.take(), answer) else {
+            return cx.hang_up("the catalog cannot be read");
+        };
+        if let Some(answer) = self.reply(cx, question, Destination::Connection(cx.conn), Some(state)) {
+            session.respond(cx, &answer);
+        }
     }
 
     fn on_own_answer(&mut self, _: u64, answer: Answer<'_>, crowd: &mut impl Crowd<Session>) {
-        self.asks = false;
+        self.is_reading = false;
         match answer {
             Answer::Catalog(state) => self.state = Some(state.clone()),
             _ => self.waiting.clear(), // The clients will retry.
         }
-        self.tell(crowd);
+        self.answer_waiting(crowd);
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -253,10 +287,10 @@ impl Door for Dns {
     }
 
     fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
-        self.tell(crowd);
-        self.ask(crowd);
+        self.answer_waiting(crowd);
+        self.read_state(crowd);
         while let Some(waiting) = self.recursors.overdue(now) {
-            self.ask_next(waiting, crowd);
+            self.forward_to_next(waiting, crowd);
         }
     }
 }

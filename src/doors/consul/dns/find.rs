@@ -9,9 +9,9 @@ use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{SERVERS, State};
 use serde_json::Value;
 
-use super::{Asked, Config, Found, Host, Instance};
+use super::types::{Config, Found, Host, Instance, Lookup};
 use crate::coordinates::Near;
-use crate::health::of_instance;
+use crate::health::instance_checks;
 use crate::queries::Prepared;
 use crate::records::fields;
 
@@ -19,29 +19,29 @@ use crate::records::fields;
 const NAMES_MAX: usize = 1000;
 /// A result stays cached for this many nanoseconds per record, even if the catalog changes. This bounds the share of time spent
 /// on rebuilding it, however large or volatile the service is.
-const HOLDS: u64 = 50_000;
+const CACHE_NANOS_PER_RECORD: u64 = 50_000;
 
 /// The cache of recent lookups.
 #[derive(Default)]
 pub struct Finder {
-    services: Ready,
+    services: Cache,
     /// The results of prepared queries, by requested name.
-    queries: Ready,
+    queries: Cache,
     /// Maps an instance's own address to its node and service, for reverse lookups.
-    owners: Kept<BTreeMap<String, (String, String)>>,
+    owners: Cached<BTreeMap<String, (String, String)>>,
 }
 
-type Ready = BTreeMap<String, Kept<Vec<Instance>>>;
+type Cache = BTreeMap<String, Cached<Vec<Instance>>>;
 
 #[derive(Default)]
-struct Kept<T> {
+struct Cached<T> {
     all: T,
     /// The catalog index of the data's last change.
     changed: u64,
     until: Nanos,
 }
 
-impl<T> Kept<T> {
+impl<T> Cached<T> {
     fn is_good(&self, now: Nanos, changed: u64) -> bool {
         self.changed == changed || now < self.until
     }
@@ -50,57 +50,57 @@ impl<T> Kept<T> {
 impl Finder {
     pub fn find(
         &mut self,
-        asked: &Asked,
+        lookup: &Lookup,
         state: &State,
         config: &Config,
         now: Nanos,
-        chance: &mut Rng,
+        rng: &mut Rng,
     ) -> Found<'_> {
         let Ok(rights) = state.rights(config.by) else { return Found::Nothing };
-        let sees = |node: &str, service: &str| {
+        let can_read = |node: &str, service: &str| {
             rights.allows(On::Node, Access::ToRead, node.as_bytes())
                 && (service.is_empty() || rights.allows(On::Service, Access::ToRead, service.as_bytes()))
         };
-        let is_seen = |instance: &&Instance| sees(&instance.host.node, &instance.service);
-        match asked {
-            Asked::Service { name, tag } => {
+        let is_seen = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
+        match lookup {
+            Lookup::Service { name, tag } => {
                 let has_tag = |instance: &&Instance| {
                     tag.as_ref()
                         .is_none_or(|tag| instance.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
                 };
                 let all = self.instances(name, state, config, now);
                 Found::Instances {
-                    all: shuffled(all.iter().filter(has_tag).filter(is_seen), chance),
+                    all: shuffled(all.iter().filter(has_tag).filter(is_seen), rng),
                     ttl: config.service_ttl(name),
                 }
             }
-            Asked::Servers => {
+            Lookup::Servers => {
                 let all = self.instances(SERVERS, state, config, now);
-                Found::Servers(shuffled(all.iter().filter(is_seen).map(|instance| &instance.host), chance))
+                Found::Servers(shuffled(all.iter().filter(is_seen).map(|instance| &instance.host), rng))
             }
-            Asked::Node(name) => match state.node(name).filter(|node| sees(node.name, "")) {
+            Lookup::Node(name) => match state.node(name).filter(|node| can_read(node.name, "")) {
                 Some(node) => Found::Node(host(&node)),
                 None => Found::Nothing,
             },
-            Asked::Owner(address) => {
+            Lookup::Owner(address) => {
                 let address = address.to_string();
-                if let Some(node) = state.node_at(&address).filter(|node| sees(node.name, "")) {
+                if let Some(node) = state.node_at(&address).filter(|node| can_read(node.name, "")) {
                     return Found::OwnerNode(node.name.into());
                 }
-                match self.owner(&address, state, now).filter(|(node, service)| sees(node, service)) {
+                match self.owner(&address, state, now).filter(|(node, service)| can_read(node, service)) {
                     Some((_, service)) => Found::OwnerService(service.clone()),
                     None => Found::Nothing,
                 }
             }
-            Asked::Prepared(name) => match Prepared::find(state, name) {
+            Lookup::Prepared(name) => match Prepared::find(state, name) {
                 Ok(Some(prepared)) => {
-                    let (mut all, ttl) = self.execute(name, &prepared, state, config, now, chance);
+                    let (mut all, ttl) = self.execute(name, &prepared, state, config, now, rng);
                     all.retain(is_seen);
                     Found::Instances { all, ttl }
                 }
                 _ => Found::Nothing,
             },
-            Asked::Address(_) | Asked::Nothing | Asked::Foreign | Asked::Refused(_) => Found::Nothing,
+            Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_) => Found::Nothing,
         }
     }
 
@@ -114,7 +114,7 @@ impl Finder {
         let is_well = |check: &Check<'_>| {
             check.status != CRITICAL && !(config.only_passing && check.status != "passing")
         };
-        ready(&mut self.services, name, now, state.service_changed(name), || {
+        cached(&mut self.services, name, now, state.service_changed(name), || {
             let mut seen = 0;
             let all = state.instances(name).inspect(|_| seen += 1);
             (all.filter_map(|(node, service)| instance(state, &node, &service, is_well)).collect(), seen)
@@ -129,13 +129,13 @@ impl Finder {
         state: &State,
         config: &Config,
         now: Nanos,
-        chance: &mut Rng,
+        rng: &mut Rng,
     ) -> (Vec<&Instance>, u32) {
         let near = Near::new(state, prepared.near());
         let places = if near.is_some() { state.changed(Topic::Coordinates) } else { 0 };
         let changed = [state.service_changed(prepared.service()), state.changed(Topic::Queries), places];
         let changed = changed.into_iter().fold(0, u64::max);
-        let all = ready(&mut self.queries, name, now, changed, || {
+        let all = cached(&mut self.queries, name, now, changed, || {
             let mut seen = 0;
             let all = state.instances(prepared.service()).inspect(|_| seen += 1);
             let fitting = all.filter(|(node, service)| prepared.fits(state, node, service));
@@ -148,7 +148,7 @@ impl Finder {
             (found, seen)
         });
         let ttl = span_or_none(prepared.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
-        let all = if near.is_some() { all.iter().collect() } else { shuffled(all.iter(), chance) };
+        let all = if near.is_some() { all.iter().collect() } else { shuffled(all.iter(), rng) };
         (all, ttl.unwrap_or_else(|_| config.service_ttl(prepared.service())))
     }
 
@@ -162,32 +162,32 @@ impl Finder {
                     all.entry(own).or_insert_with(|| (node.name.into(), service.name.into()));
                 }
             }
-            self.owners = Kept { all, changed, until: now.plus(Nanos(seen * HOLDS)) };
+            self.owners = Cached { all, changed, until: now.plus(Nanos(seen * CACHE_NANOS_PER_RECORD)) };
         }
         self.owners.all.get(address)
     }
 }
 
 /// Returns the cached instances of a name, rebuilding them if necessary. `gather` also returns how many records it scanned.
-fn ready<'a>(
-    kept: &'a mut Ready,
+fn cached<'a>(
+    cache: &'a mut Cache,
     name: &str,
     now: Nanos,
     changed: u64,
     gather: impl FnOnce() -> (Vec<Instance>, u64),
 ) -> &'a [Instance] {
-    if !kept.get(name).is_some_and(|kept| kept.is_good(now, changed)) {
+    if !cache.get(name).is_some_and(|cache| cache.is_good(now, changed)) {
         let (all, seen) = gather();
         if seen == 0 {
             return &[]; // Unknown names are not cached.
         }
-        if kept.len() >= NAMES_MAX {
-            kept.clear();
+        if cache.len() >= NAMES_MAX {
+            cache.clear();
         }
-        let until = now.plus(Nanos(seen * HOLDS));
-        kept.insert(name.into(), Kept { all, changed, until });
+        let until = now.plus(Nanos(seen * CACHE_NANOS_PER_RECORD));
+        cache.insert(name.into(), Cached { all, changed, until });
     }
-    &kept[name].all
+    &cache[name].all
 }
 
 /// Builds an instance. Returns `None` if the predicate rejects one of its checks.
@@ -195,11 +195,11 @@ fn instance(
     state: &State,
     node: &Node<'_>,
     service: &Service<'_>,
-    does: impl Fn(&Check<'_>) -> bool,
+    is_healthy: impl Fn(&Check<'_>) -> bool,
 ) -> Option<Instance> {
     let mut warns = false;
-    for check in of_instance(state, node.name, service.id) {
-        if !does(&check) {
+    for check in instance_checks(state, node.name, service.id) {
+        if !is_healthy(&check) {
             return None;
         }
         warns |= check.status == "warning";
@@ -229,9 +229,9 @@ fn host(node: &Node<'_>) -> Host {
     Host { node: node.name.into(), address: node.address.into(), meta }
 }
 
-fn shuffled<'a, T>(all: impl Iterator<Item = &'a T>, chance: &mut Rng) -> Vec<&'a T> {
+fn shuffled<'a, T>(all: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a T> {
     let mut all: Vec<&T> = all.collect();
-    (1..all.len()).for_each(|at| all.swap(at, chance.below(at as u64 + 1) as usize));
+    (1..all.len()).for_each(|at| all.swap(at, rng.below(at as u64 + 1) as usize));
     all
 }
 

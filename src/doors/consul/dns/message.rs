@@ -2,8 +2,8 @@
 
 use domain::base::iana::{Rcode, Rtype};
 
-use super::question::HEADER;
-use super::{Config, Question};
+use super::question::{HEADER, Question};
+use super::types::Config;
 
 /// The maximum number of answers over UDP to clients that accept only 512 bytes.
 const BARE_ANSWERS_MAX: usize = 3;
@@ -21,7 +21,7 @@ pub enum Section {
 #[derive(Clone, Copy)]
 pub enum Owner<'a> {
     /// The name in the question.
-    Asked,
+    Question,
     /// The name at this offset in the message.
     At(usize),
     Name(&'a str),
@@ -109,7 +109,7 @@ impl<'a> Response<'a> {
             Section::Additional => &mut self.behind[1],
         };
         match owner {
-            Owner::Asked => put_number(out, POINTER | HEADER as u16),
+            Owner::Question => put_number(out, POINTER | HEADER as u16),
             Owner::At(place) if place < usize::from(POINTER ^ u16::MAX) => {
                 put_number(out, POINTER | place as u16)
             }
@@ -148,12 +148,12 @@ impl<'a> Response<'a> {
             out.extend_from_slice(options);
             counts[2] += 1;
         }
-        let asked = question.bytes();
-        out[..2].copy_from_slice(&asked[..2]);
-        out[2] = RESPONSE | asked[2] & 1; // Echo the RD (recursion desired) flag.
+        let query = question.bytes();
+        out[..2].copy_from_slice(&query[..2]);
+        out[2] = RESPONSE | query[2] & 1; // Echo the RD (recursion desired) flag.
         out[2] |= if is_ours { OURS } else { 0 };
-        out[2] |= if is_cut && config.tells_truncation { CUT } else { 0 };
-        out[3] = asked[3] & 0x10 | code.to_int(); // Echo the CD (checking disabled) flag.
+        out[2] |= if is_cut && config.sets_truncated { CUT } else { 0 };
+        out[3] = query[3] & 0x10 | code.to_int(); // Echo the CD (checking disabled) flag.
         out[3] |= if config.recursors.is_empty() { 0 } else { RECURSES };
         out[5] = 1;
         for (at, count) in counts.iter().enumerate() {

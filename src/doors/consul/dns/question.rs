@@ -4,7 +4,8 @@ use domain::base::iana::{Class, Opcode, Rcode, Rtype};
 use domain::base::rdata::UnknownRecordData;
 use domain::base::{Message, Name, ToName};
 
-use super::{Asked, Config, asked};
+use super::names;
+use super::types::{Config, Lookup};
 
 /// The largest UDP response, regardless of what the client accepts. This limits amplification with forged addresses.
 pub const DATAGRAM_MAX: u16 = 4096;
@@ -19,39 +20,39 @@ pub struct Question {
     pub datagram: Option<u16>,
     /// The EDNS record to echo in the response.
     pub options: Option<Vec<u8>>,
-    pub asked: Asked,
+    pub lookup: Lookup,
 }
 
 /// How to treat a message that is not a valid query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum Rejected {
     /// Send nothing. The message has no header, or it is a response, and answering could start a loop.
-    Silence,
+    Ignore,
     /// Send this error header.
-    Said([u8; HEADER]),
+    Respond([u8; HEADER]),
 }
 
 pub const HEADER: usize = 12;
 
 impl Question {
-    pub fn read(bytes: &[u8], is_datagram: bool, config: &Config) -> Result<Question, Unread> {
-        let head: &[u8; HEADER] = bytes.first_chunk().ok_or(Unread::Silence)?;
-        let message = Message::from_octets(bytes.to_vec()).map_err(|_| Unread::Silence)?;
+    pub fn read(bytes: &[u8], is_datagram: bool, config: &Config) -> Result<Question, Rejected> {
+        let head: &[u8; HEADER] = bytes.first_chunk().ok_or(Rejected::Ignore)?;
+        let message = Message::from_octets(bytes.to_vec()).map_err(|_| Rejected::Ignore)?;
         let header = message.header();
         if header.qr() {
-            return Err(Unread::Silence);
+            return Err(Rejected::Ignore);
         }
-        let (Ok(asked), Some((size, options))) = (message.sole_question(), options(&message)) else {
-            return Err(Unread::Said(refusal(head, Rcode::FORMERR)));
+        let (Ok(sole), Some((size, options))) = (message.sole_question(), options(&message)) else {
+            return Err(Rejected::Respond(refusal(head, Rcode::FORMERR)));
         };
-        let (rtype, class) = (asked.qtype(), asked.qclass());
-        let name: Name<Vec<u8>> = asked.qname().to_name();
-        let asked = match header.opcode() {
-            Opcode::QUERY if class != Class::IN && class != Class::ANY => Asked::Refused(Rcode::REFUSED),
-            Opcode::QUERY => asked::asked(&name, rtype, config),
-            _ => return Err(Unread::Said(refusal(head, Rcode::NOTIMP))),
+        let (rtype, class) = (sole.qtype(), sole.qclass());
+        let name: Name<Vec<u8>> = sole.qname().to_name();
+        let lookup = match header.opcode() {
+            Opcode::QUERY if class != Class::IN && class != Class::ANY => Lookup::Refused(Rcode::REFUSED),
+            Opcode::QUERY => names::parse(&name, rtype, config),
+            _ => return Err(Rejected::Respond(refusal(head, Rcode::NOTIMP))),
         };
-        Ok(Question { message, name, rtype, class, datagram: is_datagram.then_some(size), options, asked })
+        Ok(Question { message, name, rtype, class, datagram: is_datagram.then_some(size), options, lookup })
     }
 
     pub fn bytes(&self) -> &[u8] {
@@ -60,7 +61,7 @@ impl Question {
 
     /// Makes the query fail with SERVFAIL.
     pub fn fail(&mut self) {
-        self.asked = Asked::Refused(Rcode::SERVFAIL);
+        self.lookup = Lookup::Refused(Rcode::SERVFAIL);
     }
 }
 

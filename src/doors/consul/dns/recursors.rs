@@ -10,28 +10,28 @@ use quorate_base::{ConnId, Nanos, Rng};
 use quorate_door::{Cx, Numbered};
 
 use super::answer::Alias;
-use super::question::DATAGRAM_MAX;
-use super::{Question, Session};
+use super::question::{DATAGRAM_MAX, Question};
+use super::session::Session;
 
 /// The maximum number of forwarded queries in flight on one lane.
 const WAITING_MAX: usize = 1024;
 /// The timeout for each recursor.
-const PATIENCE: Nanos = Nanos(2_000_000_000);
+const TIMEOUT: Nanos = Nanos(2_000_000_000);
 
 /// The destination of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum To {
+pub enum Destination {
     Datagram(Ends),
     Connection(ConnId),
 }
 
 pub struct Waiting {
     pub question: Question,
-    pub to: To,
+    pub to: Destination,
     /// The CNAME target being resolved. `None` if the client's own query is forwarded.
     pub alias: Option<Alias>,
     /// The query to send to the recursors.
-    asks: Vec<u8>,
+    query: Vec<u8>,
     /// The number of recursors that have failed.
     failed: usize,
     /// The index of the current recursor.
@@ -40,29 +40,29 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    pub fn new(question: Question, to: To, alias: Option<Alias>) -> Box<Waiting> {
-        let asks = match (&alias, to) {
-            (Some(alias), _) => in_full(&alias.name, &question),
-            (None, To::Connection(_)) => in_full(&question.name, &question),
-            (None, To::Datagram(_)) => question.bytes().to_vec(),
+    pub fn new(question: Question, to: Destination, alias: Option<Alias>) -> Box<Waiting> {
+        let query = match (&alias, to) {
+            (Some(alias), _) => build_query(&alias.name, &question),
+            (None, Destination::Connection(_)) => build_query(&question.name, &question),
+            (None, Destination::Datagram(_)) => question.bytes().to_vec(),
         };
-        Box::new(Waiting { question, to, alias, asks, failed: 0, server: 0, until: Nanos(0) })
+        Box::new(Waiting { question, to, alias, query, failed: 0, server: 0, until: Nanos(0) })
     }
 }
 
 /// Builds a query that accepts the largest UDP response.
-fn in_full(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
+fn build_query(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
     let mut builder = MessageBuilder::new_vec().question();
     builder.header_mut().set_rd(true);
     // Many servers do not answer ANY queries in full.
     let rtype = if of.rtype == Rtype::ANY { Rtype::A } else { of.rtype };
-    builder.push((name, rtype, of.class)).expect("memory takes all");
+    builder.push((name, rtype, of.class)).expect("a Vec has no size limit");
     let mut builder = builder.additional();
-    let said = builder.opt(|options| {
+    let pushed = builder.opt(|options| {
         options.set_udp_payload_size(DATAGRAM_MAX);
         Ok(())
     });
-    said.expect("memory takes all");
+    pushed.expect("a Vec has no size limit");
     builder.finish()
 }
 
@@ -78,30 +78,30 @@ pub struct Recursors {
 
 impl Recursors {
     /// Sends the query to the next recursor. Returns it as an error if none is left or too many queries are in flight.
-    pub fn ask(
+    pub fn forward(
         &mut self,
         cx: &mut Cx<'_>,
-        whom: &[SocketAddr],
-        chance: &mut Rng,
+        servers: &[SocketAddr],
+        rng: &mut Rng,
         mut waiting: Box<Waiting>,
     ) -> Result<(), Box<Waiting>> {
-        if waiting.failed >= whom.len() || self.waiting.len() >= WAITING_MAX {
+        if waiting.failed >= servers.len() || self.waiting.len() >= WAITING_MAX {
             return Err(waiting);
         }
-        waiting.server = (self.first + waiting.failed) % whom.len();
-        let server = whom[waiting.server];
+        waiting.server = (self.first + waiting.failed) % servers.len();
+        let server = servers[waiting.server];
         // A random id and source port make responses hard to forge.
         let id = loop {
-            let id = chance.next_u64() as u16;
+            let id = rng.next_u64() as u16;
             if !self.waiting.contains_key(&id) {
                 break id;
             }
         };
         cx.send_datagram(Listener::to_ask(Session::DOOR, server.ip()), server, |out| {
             out.extend_from_slice(&id.to_be_bytes());
-            out.extend_from_slice(&waiting.asks[2..]);
+            out.extend_from_slice(&waiting.query[2..]);
         });
-        waiting.until = cx.now.plus(PATIENCE);
+        waiting.until = cx.now.plus(TIMEOUT);
         self.due.push_back((waiting.until, id));
         self.waiting.insert(id, waiting);
         Ok(())
@@ -112,16 +112,16 @@ impl Recursors {
         &mut self,
         from: SocketAddr,
         bytes: &[u8],
-        whom: &[SocketAddr],
+        servers: &[SocketAddr],
     ) -> Option<(Box<Waiting>, bool)> {
         let message = Message::from_octets(bytes).ok()?;
         let id = message.header().id();
         let waiting = self.waiting.get(&id)?;
-        let is_his = message.header().qr()
-            && whom.get(waiting.server) == Some(&from)
+        let is_match = message.header().qr()
+            && servers.get(waiting.server) == Some(&from)
             && message.sole_question().ok()?
-                == Message::from_octets(&waiting.asks).ok()?.sole_question().ok()?;
-        let mut waiting = if is_his { self.waiting.remove(&id)? } else { return None };
+                == Message::from_octets(&waiting.query).ok()?.sole_question().ok()?;
+        let mut waiting = if is_match { self.waiting.remove(&id)? } else { return None };
         let is_answer = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
         if is_answer {
             self.first = waiting.server;

@@ -3,15 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use quorate_base::Origin;
-use quorate_base::keys;
 use quorate_base::keys::{BadConfig, Listen, bad};
+use quorate_base::{Origin, keys};
 use quorate_door::{Host, NodeKeys, Places};
 use quorate_realms::catalog::rights::{ANONYMOUS, By};
 
-use super::{Config, Dns, LISTENER};
-use crate::DATACENTER;
-use crate::rights::Guard;
+use super::door::Dns;
+use super::session::LISTENER;
+use super::types::Config;
+use crate::config::Guard;
 
 keys! {
     /// The settings of the DNS door.
@@ -73,10 +73,10 @@ impl quorate_door::Server for Server {
             only_passing: args.consul_dns_only_passing.unwrap_or(false),
             node_ttl: args.consul_dns_node_ttl.unwrap_or(0),
             service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
-            tells_truncation: args.consul_dns_truncate.unwrap_or(false),
+            sets_truncated: args.consul_dns_truncate.unwrap_or(false),
             recursors: args.consul_dns_recursors.iter().flatten().map(recursor).collect::<Result<_, _>>()?,
             rate: args.consul_dns_rate.unwrap_or(0),
-            by: match node.args_of::<crate::Args>().consul_acl.unwrap_or_default() {
+            by: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
                 Guard::Off => None,
                 guard => Some(By { token: ANONYMOUS, is_open: guard == Guard::Allow }),
             },
@@ -92,21 +92,5 @@ impl quorate_door::Server for Server {
 
     fn lane(&self, origin: Origin) -> Dns {
         Dns::new(self.config.clone(), self.seed ^ u64::from(origin.lane()) << 56, self.wall_ms)
-    }
-}
-
-impl Default for Config {
-    fn default() -> Config {
-        Config {
-            domain: "consul".into(),
-            datacenter: DATACENTER.into(),
-            only_passing: false,
-            node_ttl: 0,
-            service_ttls: Vec::new(),
-            tells_truncation: false,
-            recursors: Vec::new(),
-            rate: 0,
-            by: None,
-        }
     }
 }

@@ -1,11 +1,11 @@
 //! HTTP checks: sends a request and maps the response to a status. Redirects are followed as in Go's client.
 
 use httparse::{EMPTY_HEADER, Status};
-use quorate_door::probe::{Event, Place, Step, Talk};
+use quorate_door::probe::{Event, Place, Step, Talk, Tls};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use quorate_wire::chunks::{Chunk, take_chunk};
 
-use super::talks::{tail, tls};
+use crate::definitions::OUTPUT_MAX;
 
 /// Reading stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;
@@ -73,11 +73,11 @@ impl Url {
     }
 }
 
-/// Splits an address into host and port. `usual` is the default port.
-pub fn split(address: &str, usual: u16) -> Option<(String, u16)> {
+/// Splits an address into host and port. `default` is the default port.
+pub fn split(address: &str, default: u16) -> Option<(String, u16)> {
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
-        _ => (address, usual),
+        _ => (address, default),
     };
     Some((host.trim_matches(['[', ']']).into(), port))
 }
@@ -97,9 +97,10 @@ impl Http {
         let authority = self.at.authority();
         let host = said("Host").map_or(&authority, |(_, host)| host);
         let mut out = format!("{} {} HTTP/1.1\r\nHost: {host}\r\n", self.method, self.at.path);
-        for (name, usual) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")] {
+        for (name, default) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")]
+        {
             if said(name).is_none() {
-                out.push_str(&format!("{name}: {usual}\r\n"));
+                out.push_str(&format!("{name}: {default}\r\n"));
             }
         }
         for (name, value) in self.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Host")) {
@@ -126,7 +127,7 @@ impl Http {
             found.and_then(|header| std::str::from_utf8(header.value).ok())
         };
         if let (301 | 302 | 303 | 307 | 308, false, Some(to)) = (code, self.stays, header("Location")) {
-            let Some(at) = self.at.join(to) else { return Some(self.fail("a redirect that leads nowhere")) };
+            let Some(at) = self.at.join(to) else { return Some(self.fail("invalid redirect location")) };
             if self.redirects == REDIRECTS_MAX {
                 return Some(self.fail("stopped after 10 redirects"));
             }
@@ -208,6 +209,17 @@ impl Talk for Http {
             _ => self.fail("context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         }
     }
+}
+
+/// The last `OUTPUT_MAX` bytes of an output.
+pub fn tail(output: &[u8]) -> String {
+    let start = output.len().saturating_sub(OUTPUT_MAX);
+    String::from_utf8_lossy(&output[start..]).into_owned()
+}
+
+/// The TLS settings of a probe, if it uses TLS.
+pub fn tls(is_wanted: bool, name: &str, trusts_all: bool, is_http2: bool) -> Option<Tls> {
+    is_wanted.then(|| Tls { name: name.into(), trusts_all, is_http2 })
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use quorate_base::Nanos;
 use quorate_realms::catalog::records::{CRITICAL, Check};
 
-use super::ways::Plan;
+use super::plan::Plan;
+use crate::host::ALIVE;
 
 /// The minimum interval between writes that change only the output.
 const OUTPUT_PAUSE: Nanos = Nanos(300_000_000_000);
@@ -19,7 +20,7 @@ pub struct Watch {
     /// The scheduled time of the next or current probe.
     pub next: Nanos,
     /// The number of the probe in flight. Results with another number belong to an earlier definition.
-    pub asked: Option<u64>,
+    pub in_flight: Option<u64>,
     successes: u64,
     failures: u64,
     /// The status and output in the catalog. `since` is the time of this server's last write.
@@ -27,9 +28,9 @@ pub struct Watch {
     output: String,
     since: Nanos,
     /// For a host check, when the host last responded.
-    heard: Nanos,
+    last_seen: Nanos,
     /// The number of the last command that carried a result of this check.
-    pub told: u64,
+    pub submitted: u64,
 }
 
 impl Watch {
@@ -38,7 +39,7 @@ impl Watch {
             probe: check.probe.into(),
             address: address.into(),
             next,
-            asked: None,
+            in_flight: None,
             // The first result takes effect at once.
             successes: plan.successes,
             failures: plan.failures,
@@ -46,8 +47,8 @@ impl Watch {
             status: check.status.into(),
             output: check.output.into(),
             since: now,
-            heard: now,
-            told: 0,
+            last_seen: now,
+            submitted: 0,
         }
     }
 
@@ -61,7 +62,7 @@ impl Watch {
     /// Compares with a catalog that contains this server's writes up to `applied`. Returns false if the catalog differs while a
     /// result is still in flight, so that it must be read again.
     pub fn reconcile(&mut self, check: &Check<'_>, applied: u64) -> bool {
-        if self.told <= applied {
+        if self.submitted <= applied {
             self.see(check);
         }
         self.knows(check)
@@ -73,14 +74,14 @@ impl Watch {
 
     /// Records a probe's result. Returns the status and output to write, if any.
     pub fn find(&mut self, now: Nanos, status: &str, output: &str) -> Option<(String, String)> {
-        let status = match self.plan.way.kind == "host" {
+        let status = match self.plan.protocol.kind == "host" {
             true => self.judge_host(now, status, output)?,
             false => self.judge(status)?,
         };
-        let is_rare = self.plan.way.kind == "host" || self.plan.alias.is_some();
-        let may_tell = is_rare || self.output.is_empty() || self.since.plus(OUTPUT_PAUSE) <= now;
-        let is_news = status != self.status || output != self.output && may_tell;
-        if !is_news {
+        let is_rare = self.plan.protocol.kind == "host" || self.plan.alias.is_some();
+        let may_write = is_rare || self.output.is_empty() || self.since.plus(OUTPUT_PAUSE) <= now;
+        let has_changed = status != self.status || output != self.output && may_write;
+        if !has_changed {
             return None;
         }
         (self.status, self.output, self.since) = (status.into(), output.into(), now);
@@ -104,17 +105,17 @@ impl Watch {
     /// A host is marked critical only if it has responded before.
     fn judge_host<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
         if status != CRITICAL {
-            self.heard = now;
+            self.last_seen = now;
             return Some(status);
         }
-        let has_answered = self.output == super::talks::ALIVE || self.output == output;
-        (has_answered && self.heard.plus(SILENCE) <= now).then_some(status)
+        let has_answered = self.output == ALIVE || self.output == output;
+        (has_answered && self.last_seen.plus(SILENCE) <= now).then_some(status)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::talks::{ALIVE, SILENT};
+    use super::super::protocols::SILENT;
     use super::*;
 
     fn watch(probe: &str, output: &str) -> Watch {
@@ -151,7 +152,7 @@ mod tests {
     fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
         let check = Check { status: "passing", ..Check::default() };
         let mut watch = Watch::new(&check, "", Plan::read("{}", "", "", false), Nanos(0), Nanos(0));
-        watch.told = 1;
+        watch.submitted = 1;
         assert!(watch.reconcile(&check, 0));
         let overwritten = Check { status: "warning", ..check };
         assert!(!watch.reconcile(&overwritten, 0));

@@ -15,7 +15,7 @@ use crate::world::World;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Nothing to say but that it was done.
+/// Sends a PUT and expects an empty response.
 fn put(world: &mut World, conn: quorate_base::ConnId, path: &str, body: &str) {
     assert_eq!(ask(world, conn, &format!("PUT /v1/agent/{path}"), body).1, "", "{path}");
 }
@@ -61,7 +61,7 @@ fn a_server_is_ended_from_its_own_host_only() {
     assert_eq!(ask(&mut world, here, "PUT /v1/agent/leave", "").0, 200);
 }
 
-/// How this member is, as clients see it.
+/// The member status that clients see for `node-1`.
 fn member(world: &mut World, conn: quorate_base::ConnId) -> Value {
     let all = get(world, conn, "members").1;
     all.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()

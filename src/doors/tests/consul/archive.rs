@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use quorate_doors::consul::archive::{Back, Reader};
+use quorate_doors::consul::archive::{Importer, Reader};
 use quorate_realms::catalog::STATE;
 use quorate_realms::catalog::tables::Place;
 use quorate_realms::{Applied, Effects, Stamp};
@@ -115,12 +115,12 @@ fn a_broken_archive_changes_nothing() {
 /// Regression: a string in place of a registration crashed the node.
 #[test]
 fn what_is_no_record_of_its_kind_is_left_out() {
-    let mut back = Back::new(vec!["node-1".into()], false, true);
+    let mut importer = Importer::new(vec!["node-1".into()], false, true);
     for bytes in [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"] {
         let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
-        (0..=u8::MAX).for_each(|kind| back.take(kind, &value));
+        (0..=u8::MAX).for_each(|kind| importer.take(kind, &value));
     }
-    assert_eq!(back.left_out["registrations"], 7);
+    assert_eq!(importer.left_out["registrations"], 7);
 }
 
 /// Regression: a long record was parsed from its start whenever a part arrived.
@@ -133,7 +133,7 @@ fn a_long_record_costs_what_it_weighs() {
     let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
     packer.write_all(&text).unwrap();
     let archive = packer.finish().unwrap();
-    let (mut reader, began) = (Reader::new(Back::new(vec![], false, true)), std::time::Instant::now());
+    let (mut reader, began) = (Reader::new(Importer::new(vec![], false, true)), std::time::Instant::now());
     archive.chunks(1000).for_each(|part| reader.take(part).unwrap());
     assert!(reader.check().is_err() && began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
 }

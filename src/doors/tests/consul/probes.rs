@@ -1,4 +1,4 @@
-//! Tests of the `Keeper` in a real edge stage. The tests supply the probe results.
+//! Tests of the `Maintainer` in a real edge stage. The tests supply the probe results.
 
 use quorate_base::ConnId;
 use quorate_doors::probe::{Event, Probe, Step};

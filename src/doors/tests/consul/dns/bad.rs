@@ -4,7 +4,7 @@ use quorate_doors::consul::dns::question::HEADER;
 
 use super::*;
 
-fn read(bytes: &[u8]) -> Result<Question, Unread> {
+fn read(bytes: &[u8]) -> Result<Question, Rejected> {
     Question::read(bytes, true, &Config::default())
 }
 
@@ -23,7 +23,7 @@ fn message(counts: [u8; 4], parts: &[&[u8]]) -> Vec<u8> {
 }
 
 fn is_refused(bytes: &[u8], code: Rcode) {
-    let Err(Unread::Said(said)) = read(bytes) else { panic!("{bytes:?}") };
+    let Err(Rejected::Respond(said)) = read(bytes) else { panic!("{bytes:?}") };
     let header = Message::from_octets(&said[..]).unwrap();
     assert_eq!((header.header().id(), header.header().rcode()), (0x0709, code), "{bytes:?}");
     assert!(header.header().qr() && header.header_counts().qdcount() == 0);
@@ -34,10 +34,10 @@ fn a_message_without_a_whole_header_gets_no_answer() {
     let whole = message([1, 0, 0, 0], &[NAME, A_IN]);
     assert!(read(&whole).is_ok());
     for length in 0..HEADER {
-        assert_eq!(read(&whole[..length]).unwrap_err(), Unread::Silence);
+        assert_eq!(read(&whole[..length]).unwrap_err(), Rejected::Ignore);
     }
     // Answering a response could start an endless loop.
-    assert_eq!(read(&[&head([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(), Unread::Silence);
+    assert_eq!(read(&[&head([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(), Rejected::Ignore);
 }
 
 #[test]
@@ -92,11 +92,11 @@ fn an_asker_s_network_is_told_once() {
 #[test]
 fn zones_are_not_handed_out_and_nothing_is_changed() {
     for (rtype, asked) in [
-        (Rtype::AXFR, Asked::Refused(Rcode::NOTIMP)),
-        (Rtype::IXFR, Asked::Refused(Rcode::NOTIMP)),
-        (Rtype::ANY, Asked::Service { name: "web".into(), tag: None }),
+        (Rtype::AXFR, Lookup::Refused(Rcode::NOTIMP)),
+        (Rtype::IXFR, Lookup::Refused(Rcode::NOTIMP)),
+        (Rtype::ANY, Lookup::Service { name: "web".into(), tag: None }),
     ] {
-        assert_eq!(question("web.service.consul", rtype, None).asked, asked);
+        assert_eq!(question("web.service.consul", rtype, None).lookup, asked);
     }
     let update = [&head([5 << 3, 0], [1, 0, 0, 0]), NAME, A_IN].concat();
     is_refused(&update, Rcode::NOTIMP);

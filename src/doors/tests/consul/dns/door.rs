@@ -137,7 +137,7 @@ fn names_tell_no_more_than_anybody_may_read() {
     let state = world.machine.catalog(&[quorate_realms::catalog::STATE]);
     let knows = |by, name: &str, rtype| {
         let config = Config { by, ..Config::default() };
-        let asked = question(name, rtype, None).asked;
+        let asked = question(name, rtype, None).lookup;
         let mut chance = quorate_base::Rng::new(1);
         let mut finder = find::Finder::default();
         match finder.find(&asked, &state, &config, quorate_base::Nanos(0), &mut chance) {

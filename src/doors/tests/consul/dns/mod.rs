@@ -71,7 +71,7 @@ fn found(all: &[Instance], ttl: u32) -> Found<'_> {
 #[test]
 fn names_say_what_is_asked() {
     let service =
-        |name: &str, tag: Option<&str>| Asked::Service { name: name.into(), tag: tag.map(Into::into) };
+        |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
     for (name, asked) in [
         ("web.service.consul", service("web", None)),
         ("WEB.Service.CONSUL", service("web", None)),
@@ -79,26 +79,26 @@ fn names_say_what_is_asked() {
         ("a.b.web.service.dc1.consul", service("web", Some("a.b"))),
         ("_web._eu.service.consul", service("web", Some("eu"))),
         ("_web._tcp.service.dc1.dc.consul", service("web", None)),
-        ("web.service.dc2.consul", Asked::Nothing),
-        ("web.service.dc1.x.consul", Asked::Nothing),
-        ("service.consul", Asked::Nothing),
-        ("consul", Asked::Nothing),
-        ("web.connect.consul", Asked::Nothing),
-        ("a.b.node.consul", Asked::Node("a.b".into())),
-        ("pq.query.consul", Asked::Prepared("pq".into())),
-        ("_pq._tcp.query.consul", Asked::Prepared("pq".into())),
-        ("0a000001.addr.dc1.consul", Asked::Address([10, 0, 0, 1].into())),
-        ("1.0.0.10.in-addr.arpa", Asked::Owner([10, 0, 0, 1].into())),
+        ("web.service.dc2.consul", Lookup::Nothing),
+        ("web.service.dc1.x.consul", Lookup::Nothing),
+        ("service.consul", Lookup::Nothing),
+        ("consul", Lookup::Nothing),
+        ("web.connect.consul", Lookup::Nothing),
+        ("a.b.node.consul", Lookup::Node("a.b".into())),
+        ("pq.query.consul", Lookup::Prepared("pq".into())),
+        ("_pq._tcp.query.consul", Lookup::Prepared("pq".into())),
+        ("0a000001.addr.dc1.consul", Lookup::Address([10, 0, 0, 1].into())),
+        ("1.0.0.10.in-addr.arpa", Lookup::Owner([10, 0, 0, 1].into())),
         (
             "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa",
-            Asked::Owner("fd00::1".parse().unwrap()),
+            Lookup::Owner("fd00::1".parse().unwrap()),
         ),
-        ("example.com", Asked::Foreign),
+        ("example.com", Lookup::Foreign),
     ] {
-        assert_eq!(question(name, Rtype::A, None).asked, asked, "{name}");
+        assert_eq!(question(name, Rtype::A, None).lookup, asked, "{name}");
     }
-    assert_eq!(question("x.consul", Rtype::SOA, None).asked, Asked::Servers);
-    assert_eq!(question("x.consul", Rtype::AXFR, None).asked, Asked::Refused(Rcode::NOTIMP));
+    assert_eq!(question("x.consul", Rtype::SOA, None).lookup, Lookup::Servers);
+    assert_eq!(question("x.consul", Rtype::AXFR, None).lookup, Lookup::Refused(Rcode::NOTIMP));
 }
 
 #[test]

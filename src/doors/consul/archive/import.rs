@@ -8,16 +8,20 @@ use quorate_realms::catalog::{HOST, SERVERS};
 use quorate_wire::msgpack::Value;
 use serde_json::{Map, Value as Json};
 
-use super::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, grants};
+use super::format::{
+    AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number, text,
+};
+use super::grants;
 use crate::catalog::put_registration;
 use crate::coordinates::put_coordinate;
 use crate::kv::VALUE_MAX;
 use crate::ops::Ops;
 use crate::queries::put_definition;
-use crate::sessions::{self, with_session};
+use crate::records::parse_uuid;
+use crate::sessions::with_session;
 use crate::shapes;
 
-pub struct Back {
+pub struct Importer {
     ops: Ops,
     /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
     servers: Vec<String>,
@@ -31,17 +35,9 @@ pub struct Back {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-pub fn text<'a>(object: &'a Json, name: &str) -> &'a str {
-    object[name].as_str().unwrap_or_default()
-}
-
-pub fn number(object: &Json, name: &str) -> u64 {
-    object[name].as_u64().unwrap_or(0)
-}
-
-impl Back {
-    pub fn new(servers: Vec<String>, are_there: bool, with_sessions: bool) -> Back {
-        Back {
+impl Importer {
+    pub fn new(servers: Vec<String>, are_there: bool, with_sessions: bool) -> Importer {
+        Importer {
             ops: Ops::bare(),
             servers,
             are_there,
@@ -107,7 +103,7 @@ impl Back {
             return false;
         }
         let number = |name| value.get(name).number();
-        let holder = std::str::from_utf8(value.get("Session").raw()).ok().and_then(sessions::parse);
+        let holder = std::str::from_utf8(value.get("Session").raw()).ok().and_then(parse_uuid);
         let session = holder.filter(|_| self.with_sessions);
         let (flags, lock) = (number("Flags"), number("LockIndex"));
         self.at(number("CreateIndex"), number("ModifyIndex"));
@@ -123,7 +119,7 @@ impl Back {
         match kind {
             REGISTRATION => self.take_registration(value),
             SESSION => {
-                let id = sessions::parse(text(&value, "ID")).filter(|_| self.with_sessions);
+                let id = parse_uuid(text(&value, "ID")).filter(|_| self.with_sessions);
                 let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
                 self.at(number(&value, "CreateIndex"), number(&value, "ModifyIndex"));
                 let ops = &mut self.ops;
@@ -134,7 +130,7 @@ impl Back {
                 all.iter().filter_map(Json::as_object).all(|one| put_coordinate(one, &mut self.ops).is_ok())
             }
             QUERY => {
-                let Some(id) = sessions::parse(text(&value, "ID")) else { return false };
+                let Some(id) = parse_uuid(text(&value, "ID")) else { return false };
                 if !self.with_sessions && !text(&value, "Session").is_empty() {
                     return false;
                 }

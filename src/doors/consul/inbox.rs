@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex};
 
 #[derive(Debug)]
-pub struct Finding {
+pub struct ProbeResult {
     /// The check's key in the catalog.
     pub key: Vec<u8>,
     /// The probe's sequence number.
@@ -16,14 +16,14 @@ pub struct Finding {
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// The results, and whether the lane has been woken for the newest one.
-    all: Mutex<(Vec<Finding>, bool)>,
+    all: Mutex<(Vec<ProbeResult>, bool)>,
     any: AtomicBool,
     wake: Condvar,
 }
 
 impl Inbox {
-    pub fn put(&self, found: Finding) {
-        let mut all = self.all.lock().expect("nobody panics with it");
+    pub fn put(&self, found: ProbeResult) {
+        let mut all = self.all.lock().expect("no thread panics while holding the lock");
         all.0.push(found);
         all.1 = false;
         self.any.store(true, Ordering::Release);
@@ -35,11 +35,11 @@ impl Inbox {
     }
 
     /// Removes up to `most` results, oldest first.
-    pub fn take(&self, most: usize) -> Vec<Finding> {
+    pub fn take(&self, most: usize) -> Vec<ProbeResult> {
         if !self.has_any() {
             return Vec::new();
         }
-        let mut all = self.all.lock().expect("nobody panics with it");
+        let mut all = self.all.lock().expect("no thread panics while holding the lock");
         let most = most.min(all.0.len());
         let rest = all.0.split_off(most);
         self.any.store(!rest.is_empty(), Ordering::Release);
@@ -48,9 +48,9 @@ impl Inbox {
 
     /// Blocks until there is a result for which the lane has not been woken.
     pub fn wait(&self) {
-        let mut all = self.all.lock().expect("nobody panics with it");
+        let mut all = self.all.lock().expect("no thread panics while holding the lock");
         while all.1 || all.0.is_empty() {
-            all = self.wake.wait(all).expect("nobody panics with it");
+            all = self.wake.wait(all).expect("no thread panics while holding the lock");
         }
         all.1 = true;
     }

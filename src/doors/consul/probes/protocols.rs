@@ -1,18 +1,19 @@
 //! The exchange with a check's target for each protocol, and the status that results from it.
 
-use quorate_door::probe::{Event, Place, Step, Talk, Tls};
+use quorate_door::probe::{Event, Place, Step, Talk};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use quorate_wire::client::{Grpc, Heard};
 use quorate_wire::http2::{PREFACE, frame, put_head, put_settings, take_frame};
 use quorate_wire::protobuf::{number_in, put_bytes};
 
-use super::http::Http;
+use super::http::{Http, tail};
+use crate::host::ALIVE;
 
 const WARNING: &str = "warning";
 
 /// The protocol and target of a probe.
 #[derive(Clone, Debug, Default)]
-pub struct Way {
+pub struct Protocol {
     pub kind: String,
     /// The target as written in the definition, for the check's output.
     pub target: String,
@@ -21,7 +22,7 @@ pub struct Way {
     pub place: Place,
 }
 
-impl Way {
+impl Protocol {
     pub fn talk(&self) -> Box<dyn Talk> {
         let (place, target) = (self.place.clone(), self.target.clone());
         match &self.kind[..] {
@@ -57,7 +58,6 @@ impl Talk for Connect {
     }
 }
 
-pub const ALIVE: &str = "Agent alive and reachable";
 pub const SILENT: &str = "Agent not live or unreachable";
 
 /// Tests whether a host is reachable. A refused connection counts as reachable.
@@ -206,15 +206,4 @@ impl Talk for Script {
             _ => critical("Timed out running check"),
         }
     }
-}
-
-/// The last `OUTPUT_MAX` bytes of an output.
-pub fn tail(output: &[u8]) -> String {
-    let start = output.len().saturating_sub(super::OUTPUT_MAX);
-    String::from_utf8_lossy(&output[start..]).into_owned()
-}
-
-/// The TLS settings of a probe, if it uses TLS.
-pub fn tls(is_wanted: bool, name: &str, trusts_all: bool, is_http2: bool) -> Option<Tls> {
-    is_wanted.then(|| Tls { name: name.into(), trusts_all, is_http2 })
 }

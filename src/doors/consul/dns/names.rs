@@ -6,36 +6,36 @@ use domain::base::Name;
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::name::ToLabelIter;
 
-use super::{Asked, Config};
+use super::types::{Config, Lookup};
 
 /// The labels that select a kind of lookup.
 pub const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
 
-pub fn asked(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Asked {
+pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
     let labels: Vec<String> = name
         .iter_labels()
         .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
         .collect();
     let labels = &labels[..labels.len() - 1]; // Drop the root label.
     if let Some(address) = reversed(labels) {
-        return Asked::Owner(address);
+        return Lookup::Owner(address);
     }
     let domain = config.domain.split('.');
     let Some(labels) = domain.clone().rev().try_fold(labels, |labels, of| match labels.split_last() {
         Some((last, rest)) if last.eq_ignore_ascii_case(of) => Some(rest),
         _ => None,
     }) else {
-        return Asked::Foreign;
+        return Lookup::Foreign;
     };
     match rtype {
-        Rtype::SOA | Rtype::NS => Asked::Servers,
-        Rtype::AXFR | Rtype::IXFR => Asked::Refused(Rcode::NOTIMP),
-        _ => within(labels, rtype, config).unwrap_or(Asked::Nothing),
+        Rtype::SOA | Rtype::NS => Lookup::Servers,
+        Rtype::AXFR | Rtype::IXFR => Lookup::Refused(Rcode::NOTIMP),
+        _ => within(labels, rtype, config).unwrap_or(Lookup::Nothing),
     }
 }
 
 /// Parses the labels before the domain. Returns `None` if they have no supported form.
-fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
+fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
     let is_bare = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
     let at = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_bare(label))?;
     // SRV queries may omit `.service` after `_NAME._TAG`.
@@ -57,16 +57,16 @@ fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Asked> {
     };
     Some(match (kind, underscored) {
         ("service", Some((name, tag))) => {
-            Asked::Service { name: name.into(), tag: Some(tag.into()).filter(|tag| tag != "tcp") }
+            Lookup::Service { name: name.into(), tag: Some(tag.into()).filter(|tag| tag != "tcp") }
         }
         ("service", None) => {
             let tag = &before[..before.len() - 1];
-            Asked::Service { name: last.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
+            Lookup::Service { name: last.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
         }
-        ("query", Some((name, "tcp"))) => Asked::Prepared(name.into()),
-        ("query", _) => Asked::Prepared(before.join(".")),
-        ("node", _) => Asked::Node(before.join(".")),
-        ("addr", _) => Asked::Address(address(before)?),
+        ("query", Some((name, "tcp"))) => Lookup::Prepared(name.into()),
+        ("query", _) => Lookup::Prepared(before.join(".")),
+        ("node", _) => Lookup::Node(before.join(".")),
+        ("addr", _) => Lookup::Address(address(before)?),
         _ => return None,
     })
 }

@@ -4,8 +4,8 @@ use quorate_base::Nanos;
 use quorate_door::probe::Place;
 use serde_json::{Map, Value};
 
-use super::http::{Http, Url, split};
-use super::talks::{Way, tls};
+use super::http::{Http, Url, split, tls};
+use super::protocols::Protocol;
 use crate::records::fields;
 use crate::shapes::{nanos, text, texts};
 
@@ -18,7 +18,7 @@ const HOST_PORT: u16 = 8500;
 
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    pub way: Way,
+    pub protocol: Protocol,
     pub interval: Nanos,
     pub timeout: Nanos,
     /// The check was registered from a server's own host.
@@ -32,7 +32,7 @@ pub struct Plan {
 }
 
 /// Whether `host` is `localhost` or an equivalent.
-fn means_itself(host: &str) -> bool {
+fn is_localhost(host: &str) -> bool {
     let address = host.parse::<std::net::IpAddr>();
     host.is_empty()
         || host.eq_ignore_ascii_case("localhost")
@@ -58,34 +58,34 @@ impl Plan {
     /// `address` is the address of the check's node. `is_own` is true if that node is this server's.
     pub fn read(probe: &str, node: &str, address: &str, is_own: bool) -> Plan {
         let object = fields(probe);
-        let said = |name| text(&object, name).unwrap_or_default().to_owned();
+        let string = |name| text(&object, name).unwrap_or_default().to_owned();
         let flag = |name| object.get(name).is_some_and(|value| *value == true);
         let span = |name| nanos(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
         let number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
-        let (kind, is_local) = (said("Kind"), flag("Local"));
-        let instead = |host: &str| (means_itself(host) && !(is_local && is_own)).then(|| address.to_owned());
+        let (kind, is_local) = (string("Kind"), flag("Local"));
+        let instead = |host: &str| (is_localhost(host) && !(is_local && is_own)).then(|| address.to_owned());
         let place = |target: &str, is_udp| {
             let (host, port) = split(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
             Place { host: instead(&host).unwrap_or(host), port, is_udp, tls: None }
         };
-        let (name, trusts_all) = (said("TLSServerName"), flag("TLSSkipVerify"));
+        let (name, trusts_all) = (string("TLSServerName"), flag("TLSSkipVerify"));
         let target = match &kind[..] {
-            "http" => said("HTTP"),
-            "tcp" => said("TCP"),
-            "udp" => said("UDP"),
-            "grpc" => said("GRPC"),
-            "h2ping" => said("H2PING"),
+            "http" => string("HTTP"),
+            "tcp" => string("TCP"),
+            "udp" => string("UDP"),
+            "grpc" => string("GRPC"),
+            "h2ping" => string("H2PING"),
             "host" => format!("{address}:{HOST_PORT}"),
             _ => String::new(),
         };
         let mut place = place(&target, kind == "udp");
         let is_tls = kind == "grpc" && flag("GRPCUseTLS") || kind == "h2ping" && flag("H2PingUseTLS");
         place.tls = tls(is_tls, &name, trusts_all, true);
-        let method = Some(said("Method")).filter(|method| !method.is_empty());
+        let method = Some(string("Method")).filter(|method| !method.is_empty());
         let http = Http {
             method: method.unwrap_or("GET".into()),
             headers: headers(&object),
-            body: said("Body"),
+            body: string("Body"),
             stays: flag("DisableRedirects"),
             instead: Url::parse(&target).and_then(|url| instead(&url.host)),
             url: target.clone(),
@@ -94,11 +94,11 @@ impl Plan {
             ..Http::default()
         };
         let args = texts(&object, "Args").ok().flatten().unwrap_or_default();
-        let usual = if kind == "script" { SCRIPT_TIMEOUT } else { TIMEOUT };
-        let timeout = Some(span("Timeout")).filter(|timeout| timeout.0 > 0).unwrap_or(usual);
+        let default = if kind == "script" { SCRIPT_TIMEOUT } else { TIMEOUT };
+        let timeout = Some(span("Timeout")).filter(|timeout| timeout.0 > 0).unwrap_or(default);
         let alias = (kind == "alias").then(|| {
-            let of = said("AliasNode");
-            (if of.is_empty() { node.into() } else { of }, said("AliasService"))
+            let of = string("AliasNode");
+            (if of.is_empty() { node.into() } else { of }, string("AliasService"))
         });
         let (warnings, failures) = (number("FailuresBeforeWarning"), number("FailuresBeforeCritical"));
         Plan {
@@ -109,7 +109,13 @@ impl Plan {
             warnings: if warnings == 0 { failures } else { warnings },
             failures,
             alias,
-            way: Way { args: args.into_iter().map(Into::into).collect(), kind, target, http, place },
+            protocol: Protocol {
+                args: args.into_iter().map(Into::into).collect(),
+                kind,
+                target,
+                http,
+                place,
+            },
         }
     }
 }
@@ -120,7 +126,7 @@ mod tests {
 
     #[test]
     fn localhost_is_the_host_that_registered_the_check() {
-        let plan = |probe: &str, is_own| Plan::read(probe, "n", "10.0.0.7", is_own).way;
+        let plan = |probe: &str, is_own| Plan::read(probe, "n", "10.0.0.7", is_own).protocol;
         let tcp = |target: &str, more: &str, is_own| {
             plan(&format!(r#""Kind":"tcp","TCP":"{target}"{more}"#), is_own).place.host
         };
@@ -137,7 +143,7 @@ mod tests {
     #[test]
     fn no_header_holds_another_line() {
         let probe = r#""Kind":"http","HTTP":"http://a","Header":{"A":["1","2"],"B":["x\r\nC: y"]}"#;
-        let all = Plan::read(probe, "n", "", false).way.http.headers;
+        let all = Plan::read(probe, "n", "", false).protocol.http.headers;
         assert_eq!(all, [("A".to_string(), "1".to_string()), ("A".into(), "2".into())]);
     }
 }

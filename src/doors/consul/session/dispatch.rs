@@ -1,0 +1,300 @@
+//! Runs a request: reads the state that it needs, calls its handler, and acts on the handler's outcome.
+
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_door::watch::UNREAD_MAX;
+use quorate_door::{Cx, Level};
+use quorate_realms::catalog::rules::On;
+use quorate_realms::catalog::{LEVEL, NO_TOKEN, STATE, State, WATCHED, ops};
+use quorate_state::RealmId;
+use quorate_wire::chunks::put_chunk;
+
+use super::{Pending, Session};
+use crate::archive::restore::Restore;
+use crate::config::Guard;
+use crate::context::Context;
+use crate::lane::Lane;
+use crate::long::{LongResponse, SLOW_READER_TIMEOUT};
+use crate::ops::{Ops, Plan, WriteResult, write};
+use crate::progress::{Progress, ReadResult};
+use crate::records::parse_uuid;
+use crate::refusal::{NO_LEADER, Refused};
+use crate::reply::{NodeStatus, Reply};
+use crate::request::Request;
+use crate::routes::{self, Action};
+use crate::{log_tail, rights};
+
+/// How long a request waits for a leader.
+const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
+
+/// The delay before retrying a read that no quorum confirmed.
+const RETRY_DELAY: Nanos = Nanos(50_000_000);
+
+impl Session {
+    pub(super) fn begin(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
+        if self.guard == Guard::Off && request.route.path.starts_with("/v1/acl/") {
+            return self.refuse(cx, &Refused::new(401, "ACL support disabled"));
+        }
+        let level = match request.level(cx.standing().silence(cx.now)) {
+            Ok(_) if request.is_retry => Level::Linearizable,
+            Ok(_) if planted::is(Bug::ReadKeyHere) => Level::Local,
+            Ok(level) => level,
+            Err(refused) => return self.refuse(cx, &refused),
+        };
+        request.is_stale = level == Level::Local;
+        let action = routes::action(&request);
+        let is_local = matches!(action, Action::Read(_)) && level == Level::Local;
+        if !is_local && !matches!(action, Action::Local(_)) {
+            if !cx.serving {
+                return self.hold(cx, request);
+            }
+            if cx.standing().level < LEVEL {
+                if cx.now < request.since.plus(LEADER_TIMEOUT) {
+                    return self.hold(cx, request); // A new cluster has not agreed on its feature level yet.
+                }
+                let text =
+                    "a member runs a release that does not support Consul's catalog; upgrade all of them";
+                return self.refuse(cx, &Refused::new(500, text));
+            }
+        }
+        // Checking permissions requires the state.
+        let is_free = request.route.right.0 == On::Nothing && matches!(action, Action::Local(_));
+        match action {
+            Action::Read(_) => self.read_state(cx, request, level),
+            Action::Restore if request.has("stale") => {
+                self.refuse(cx, &Refused::new(500, "stale not allowed for restore"));
+            }
+            Action::Refresh(_) if !request.is_retry => self.read_state(cx, request, Level::Local),
+            Action::Change(_) | Action::Refresh(_) | Action::Restore => {
+                self.read_state(cx, request, Level::Linearizable);
+            }
+            _ if self.guard != Guard::Off && !is_free => self.read_state(cx, request, Level::Local),
+            _ => self.run_handler(lane, cx, request, None),
+        }
+    }
+
+    /// Holds the request until there is a leader or the wait times out.
+    pub(super) fn hold(&mut self, cx: &mut Cx<'_>, request: Box<Request>) {
+        let until = request.since.plus(LEADER_TIMEOUT);
+        if cx.now >= until {
+            return self.refuse(cx, &Refused::new(500, NO_LEADER));
+        }
+        let again = if cx.serving { cx.now.plus(RETRY_DELAY) } else { until };
+        cx.alarm(again.min(until));
+        self.pending = Pending::Held(request);
+    }
+
+    pub(super) fn read_state(&mut self, cx: &mut Cx<'_>, request: Box<Request>, level: Level) {
+        // `WATCHED` also subscribes this lane to all changes after the returned state.
+        let query = if request.index > 0 || request.has("hash") { WATCHED } else { STATE };
+        cx.read(RealmId::Catalog, level, 0, |out| out.push(query));
+        self.pending = Pending::State(request);
+    }
+
+    /// Retries with a linearizable read, because the local state may be stale.
+    fn retry_linearizable(&mut self, cx: &mut Cx<'_>, mut request: Box<Request>) {
+        request.is_retry = true;
+        self.read_state(cx, request, Level::Linearizable);
+    }
+
+    fn write(
+        &mut self,
+        lane: &mut Lane,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        planned: &Ops,
+        plan: WriteResult,
+    ) {
+        match plan {
+            Ok(Plan::Commit(finish)) => {
+                cx.write(&write(ops::WRITE), 0, |out| out.extend_from_slice(&planned.payload));
+                self.pending = Pending::Outcome(request, finish);
+            }
+            Ok(Plan::Touch(timer)) => {
+                lane.refreshes.push(cx.now, cx.conn, timer, &planned.payload);
+                self.pending =
+                    Pending::Refresh(Request { touched: timer, is_retry: true, ..*request }.into());
+            }
+            Ok(Plan::Respond(reply)) => self.respond(cx, &request, &reply, &mut lane.press),
+            Ok(Plan::ReadOnly) => self.begin(lane, cx, Request { is_read_only_txn: true, ..*request }.into()),
+            Err(refused) => self.finish(lane, cx, request, Reply::default(), Err(refused)),
+        }
+    }
+
+    /// Authorizes the request and runs its handler. `state` is present if the action or the ACL check needs it.
+    pub(super) fn run_handler(
+        &mut self,
+        lane: &mut Lane,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        state: Option<&Arc<State>>,
+    ) {
+        let (action, fresh) = (routes::action(&request), lane.fresh_id());
+        let admitted = match state {
+            Some(state) => rights::admit(&request, &lane.config, cx.standing(), state),
+            None => Ok(Context::new(&lane.config, cx.standing())),
+        };
+        let context = match admitted {
+            Ok(context) => context,
+            // The token may have just been created through another node.
+            Err(refused)
+                if !request.is_retry
+                    && (refused.text == NO_TOKEN || matches!(action, Action::Refresh(_))) =>
+            {
+                return self.retry_linearizable(cx, request);
+            }
+            Err(refused) => return self.refuse(cx, &refused),
+        };
+        let (mut reply, mut ops) = (Reply::default(), Ops::new(fresh, context.by));
+        match (action, state) {
+            (Action::Local(handler), _) => {
+                let result = handler(&request, &context, &mut reply);
+                self.finish(lane, cx, request, reply, result);
+            }
+            (Action::Read(read), Some(state)) => {
+                let result = read(&request, &context, state, &mut reply);
+                reply.report_hidden(&request, &context);
+                if let Ok(Progress::Continue) = result {
+                    let mut long = LongResponse::new(request, state.clone(), cx.now);
+                    long.reply = reply;
+                    return self.begin_long(lane, cx, long.into());
+                }
+                self.finish(lane, cx, request, reply, result);
+            }
+            (Action::Write(plan), _) => {
+                let planned = plan(&request, &context, &mut ops);
+                self.write(lane, cx, request, &ops, planned);
+            }
+            (Action::Change(plan), Some(state)) => {
+                let planned = plan(&request, &context, state, &mut ops);
+                self.write(lane, cx, request, &ops, planned);
+            }
+            (Action::Refresh(plan), Some(state)) => {
+                let planned = plan(&request, &context, state, &mut ops);
+                if !request.is_retry && !matches!(planned, Ok(Plan::Touch(_))) {
+                    return self.retry_linearizable(cx, request);
+                }
+                self.write(lane, cx, request, &ops, planned);
+            }
+            (Action::Renew, _) => match request.name("Missing session").map(parse_uuid) {
+                Ok(Some(id)) => {
+                    let by = context.by;
+                    lane.renewals.push(cx.conn, by, id);
+                    self.pending = Pending::Renewal(request);
+                }
+                Ok(None) => {
+                    let id = String::from_utf8_lossy(request.key()).into_owned();
+                    self.refuse(cx, &Refused::new(404, format!("Session id '{id}' not found")));
+                }
+                Err(refused) => self.finish(lane, cx, request, reply, Err(refused)),
+            },
+            (Action::Members(plan), _) => match plan(&request, &context) {
+                Ok(change) => {
+                    cx.change_members(change, 0);
+                    self.pending = Pending::State(request);
+                }
+                Err(refused) => self.refuse(cx, &refused),
+            },
+            (Action::Restore, Some(state)) => match self.upload.take() {
+                Some(upload) => {
+                    let restore = Restore::new(request, upload, &context, state, fresh);
+                    self.begin_archive(cx, restore.into());
+                }
+                // Uploads are recognized by their literal path, before the body is read.
+                None => {
+                    self.refuse(cx, &Refused::new(400, "upload snapshots to the exact path /v1/snapshot"))
+                }
+            },
+            (Action::Read(_) | Action::Change(_) | Action::Refresh(_) | Action::Restore, None) => {
+                unreachable!("these actions always read the state")
+            }
+        }
+    }
+
+    /// Acts on a handler's result: responds, starts a stream, or parks a blocking query.
+    pub(super) fn finish(
+        &mut self,
+        lane: &mut Lane,
+        cx: &mut Cx<'_>,
+        mut request: Box<Request>,
+        mut reply: Reply,
+        result: ReadResult,
+    ) {
+        match result {
+            Ok(Progress::Done | Progress::Continue) => {}
+            Err(refused) => reply.refuse(refused),
+            Ok(Progress::Follow(monitor)) => {
+                reply.begin_stream(self.guard, cx.out());
+                self.pending = Pending::Lines(monitor.into());
+                return cx.alarm(cx.now.plus(log_tail::PAUSE));
+            }
+            Ok(Progress::Repeat(span)) => {
+                if !std::mem::replace(&mut self.streams, true) {
+                    reply.begin_stream(self.guard, cx.out());
+                }
+                put_chunk(cx.out(), &reply.body);
+                self.pending = Pending::Repeat(request);
+                return cx.alarm(cx.now.plus(span));
+            }
+            Ok(Progress::Wait(notices)) => {
+                let wait = request.wait().unwrap_or(LEADER_TIMEOUT);
+                // Jitter keeps clients that arrived together from timing out together.
+                let jitter = (cx.now.0 ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+                    % (wait.0 / 16).max(1);
+                let until = request.since.plus(wait).plus(Nanos(jitter));
+                cx.alarm(until);
+                request.was_missing = reply.is_missing;
+                self.pending = Pending::Blocked(lane.waits.join(*request, &notices, cx.conn), until);
+                return;
+            }
+        }
+        self.respond(cx, &request, &reply, &mut lane.press);
+    }
+
+    /// Queues the response. The door calls `continue_long` whenever a turn has time left.
+    pub(super) fn begin_long(&mut self, lane: &mut Lane, cx: &Cx<'_>, long: Box<LongResponse>) {
+        self.pending = Pending::LongResponse(long);
+        lane.long.push_back(cx.conn);
+    }
+
+    /// Writes the next part of a long response.
+    pub(crate) fn continue_long(&mut self, lane: &mut Lane, cx: &mut Cx<'_>) {
+        let mut long = match std::mem::take(&mut self.pending) {
+            Pending::LongResponse(long) => long,
+            other => return self.pending = other,
+        };
+        if cx.out_len() > UNREAD_MAX {
+            let end = long.since.plus(SLOW_READER_TIMEOUT);
+            if cx.now >= end {
+                return cx.hang_up("the client reads a list too slowly");
+            }
+            cx.alarm(end);
+            cx.alarm_when_read();
+            return self.pending = Pending::LongResponse(long);
+        }
+        let result = long.step(&lane.config, cx.standing());
+        let is_last = !matches!(result, Ok(Progress::Continue));
+        if is_last && long.encoding.is_none() {
+            let LongResponse { request, reply, .. } = *long;
+            return self.finish(lane, cx, request, reply, result);
+        }
+        let LongResponse { request, reply, encoding, .. } = &mut *long;
+        if reply.has_begun() {
+            let now = cx.now;
+            let (out, standing) = cx.out_and_standing();
+            let at = NodeStatus { standing, now, guard: lane.config.guard };
+            let (start, is_first) = (out.len(), encoding.is_none());
+            reply.write_part(request, at, encoding, is_last, &mut lane.press, out);
+            if is_first {
+                self.closes |= request.is_old; // HTTP/1.0 has no chunks: closing the connection ends the body.
+                self.announce_close(out, start);
+            }
+        }
+        if is_last {
+            return self.end(cx);
+        }
+        self.begin_long(lane, cx, long);
+    }
+}
