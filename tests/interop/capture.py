@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes what a fresh real ZooKeeper answers to one conversation: capture.py HOST:PORT > src/doors/zk/golden/talk.txt
+"""Records a fresh ZooKeeper's responses to a fixed conversation: capture.py HOST:PORT > src/doors/zk/golden/talk.txt
 
-`>` is what the client sends, `<` what it gets, in hexadecimal. What the server makes up (session ids, passwords,
+`>` marks requests and `<` responses, in hexadecimal. Data that the server generates (session ids, passwords,
 times) is written as `..`.
 """
 

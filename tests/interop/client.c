@@ -33,7 +33,7 @@ static zhandle_t *open_client(const char *hosts, const clientid_t *id) {
     return zh;
 }
 
-/* The first life of a session: everything but its close. */
+/* Phase one: uses a session without closing it. */
 static clientid_t first(const char *hosts, const char *root) {
     zhandle_t *zh = open_client(hosts, NULL);
     char path[160], made[200], data[100];
@@ -81,7 +81,7 @@ static clientid_t first(const char *hosts, const char *root) {
     return *zoo_client_id(zh);
 }
 
-/* The second: another process takes the session over. */
+/* Phase two: another process takes over the session. */
 static void second(const char *hosts, const char *root, clientid_t id) {
     char path[160];
     struct Stat stat;
@@ -96,7 +96,7 @@ static void second(const char *hosts, const char *root, clientid_t id) {
     expect("close", zookeeper_close(again), ZOK);
 }
 
-/* The first life is a process of its own, for a handle that lives would fetch its session back. */
+/* Phase one runs in a child process, because a live handle would reclaim its session. */
 int main(int argc, char **argv) {
     if (argc < 2) { fprintf(stderr, "usage: client HOST:PORT[,...]\n"); return 2; }
     zoo_set_debug_level(ZOO_LOG_LEVEL_ERROR);

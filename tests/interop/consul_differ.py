@@ -1,7 +1,7 @@
-"""The same random requests to a real Consul and to ours: status, headers and bodies are compared.
+"""Sends the same random requests to Consul and to quorate, and compares status, headers and bodies.
 
-Ids that a server draws are mapped to each other, indexes are compared by their order, and what may differ is listed in
-KNOWN, each with its reason. Now and then a query is left to wait on both sides: it must wake here when it wakes there.
+Generated ids are mapped to each other, and indexes are compared by their order. KNOWN lists the permitted differences
+with their reasons. Occasionally a blocking query runs on both sides: if it wakes in Consul, it must wake in quorate.
 """
 import argparse
 import bisect
@@ -22,7 +22,7 @@ HEADERS = [
     "Content-Security-Policy", "Vary", "X-Consul-Reason",
 ]
 
-# What differs on purpose, by a name that the comparison uses.
+# Intended differences. Comments in the comparison refer to these names.
 KNOWN = {
     "lock-index": "a lock's count never falls while its key lives, so that it fences; a plain write puts Consul's back to 0",
     "lock-write": "so a plain write that changes nothing else of such a key is none here, and it keeps its index",
@@ -59,7 +59,7 @@ class Side:
 
 
 class Order:
-    """Pairs of indexes that mean the same: in one order on both sides."""
+    """Pairs of corresponding indexes, which must have the same order on both sides."""
 
     def __init__(self):
         self.theirs, self.ours = [], []
@@ -82,17 +82,17 @@ class Differ:
         self.random = random.Random(seed)
         self.order, self.ids, self.sessions = Order(), {}, []
         self.modified, self.counts, self.failures, self.woken = {}, {}, [], [0, 0]
-        # Each has its own name for itself.
+        # The servers have different node names.
         self.own = [json.loads(side.ask("GET", "/v1/agent/self")[2])["Config"] for side in self.sides]
 
-    # What is asked.
+    # Generating requests.
 
     def key(self):
         name = self.random.choice(["a", "b", "a/1", "a/2", "a/b/1", "b/", "c d", "ü", "a%2F3"])
         return urllib.parse.quote(name, safe="/%")
 
     def index_of(self, path):
-        """An index that the key has, or another one."""
+        """The key's current index, or a wrong one."""
         known = self.modified.get(path, (0, 0))
         return self.random.choice([known, known, (0, 0), (1, 1)])
 
@@ -223,12 +223,12 @@ class Differ:
             lambda: ("GET", "/v1/catalog/nodes?" + r.choice(["index=x", "wait=x&index=1", "stale&consistent", "max_stale=x", "dc=x", "dc=dc1"]), None),
         ])()
 
-    # What is answered.
+    # Comparing responses.
 
     def same(self, theirs, ours, at=""):
         found = self.fits(theirs, ours, at)
         if not found and (not self.where or isinstance(theirs, dict) and len(self.where) == 1):
-            # The innermost value is the first to say so; then the object that it belongs to.
+            # Report the innermost differing value first, then the object that contains it.
             self.where.append(f"at {at or 'the top'}\n  theirs {shown(theirs)}\n  ours   {shown(ours)}")
         return found
 
@@ -267,7 +267,7 @@ class Differ:
         return theirs == ours
 
     def is_own(self, fields, side=0):
-        """What a server says of itself differs."""
+        """Whether a record describes the server itself. Such records differ."""
         name = self.own[side]["NodeName"]
         return fields.get("Node") == name and "LockDelay" not in fields or fields.get("ID") == "consul"
 
@@ -319,7 +319,7 @@ class Differ:
                 del self.modified[path]
 
     def wait(self):
-        """A query that waits on both sides while something changes."""
+        """Runs a blocking query on both sides during a change."""
         path = self.random.choice([
             "/v1/kv/a", "/v1/kv/a/?recurse", "/v1/kv/zz", "/v1/session/list", "/v1/catalog/nodes", "/v1/catalog/services",
             "/v1/catalog/service/s1", "/v1/health/service/s2", "/v1/health/state/any", "/v1/catalog/node/ext-1",
@@ -332,7 +332,7 @@ class Differ:
             sign = "&" if "?" in path else "?"
             start = time.monotonic()
             side.ask("GET", f"{path}{sign}index={seen[n]}&wait=700ms")
-            # Before anything changed there: an agent's own services and checks reach Consul's catalog a moment later.
+            # Ignore wakeups before the change: Consul syncs an agent's registrations to its catalog with a delay.
             woken[n] = 0.05 <= time.monotonic() - start < 0.6
 
         for n in (0, 1):

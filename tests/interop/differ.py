@@ -3,10 +3,10 @@
 
 usage: differ.py LEFT RIGHT [--ops N] [--seed N] [--differences N]
 
-LEFT and RIGHT are HOST:PORT, each a server that nobody else uses meanwhile; one of them is usually a real
-ZooKeeper with extendedTypesEnabled=true. What a server makes up itself is mapped: zxids are compared as
-distances from the run's first, session ids by who they belong to, times by which of them are equal. Lists whose
-order the protocol leaves open are sorted. Exits with 1 at the first difference, and says how to see it again.
+LEFT and RIGHT are the HOST:PORT of two servers without other clients; one of them is usually a real
+ZooKeeper with extendedTypesEnabled=true. Generated values are normalized: zxids are compared as
+offsets from the run's first, session ids by their client, and times by equality. Lists whose
+order is unspecified are sorted. Exits with 1 at the first difference, and prints how to reproduce it.
 """
 
 import argparse
@@ -20,7 +20,7 @@ OPEN = [(31, "world", "anyone")]
 SESSIONS = 3
 NO_AUTH = -102
 
-# Differences that are meant, each with its reason. `allowed` below applies them.
+# Intended differences, each with its reason. `allowed` below applies them.
 KNOWN = """
 - behind an error -5 the reference may leave half a body
 - sync echoes a path beyond the basic plane as it came; the reference re-encodes it (not generated here)
@@ -35,24 +35,24 @@ KNOWN = """
 
 
 class Side:
-    """One server: its connections, and how its own numbers are read."""
+    """One server: its connections, and the mapping of its zxids and session ids."""
 
     def __init__(self, address):
         self.address = address
         self.conns = [None] * SESSIONS
         self.who = {}
-        # From which zxid on what is to be taken off, latest last.
+        # Pairs of a starting zxid and the offset to subtract from there on, oldest first.
         self.bases = [(0, 0)]
 
     def zxid(self, zxid):
-        """Zxids up to the run's first are all alike; reserved ones stay."""
+        """Normalizes a zxid. Those before the run become 0, and reserved ones are unchanged."""
         if zxid <= 0:
             return zxid
         base = next(base for since, base in reversed(self.bases) if zxid >= since)
         return max(zxid - base, 0)
 
     def slip(self, zxid, by):
-        """After `zxid`, this side's numbers are further ahead."""
+        """Increases the offset of this side's zxids after `zxid`."""
         self.bases.append((zxid + 1, self.bases[-1][1] + by))
 
     def owner(self, session):
@@ -113,7 +113,7 @@ READERS = {
     jute.GET_DATA: lambda s, b: (b.buf(), read_stat(s, b)),
     jute.SET_DATA: read_stat,
     jute.SET_ACL: read_stat,
-    # Which of several ids `auth` stands for first is a matter of hashing in the reference.
+    # In ZooKeeper, hashing determines the order of the ids that `auth` expands to.
     jute.GET_ACL: lambda s, b: (sorted((b.i32(), b.buf(), b.buf()) for _ in range(b.i32())), read_stat(s, b)),
     jute.GET_CHILDREN: read_strings,
     jute.GET_CHILDREN2: lambda s, b: (read_strings(s, b), read_stat(s, b)),
@@ -125,7 +125,7 @@ READERS = {
 
 
 def hear(side, at, code, xid):
-    """What a connection hears in answer, in mapped form."""
+    """Reads and normalizes a connection's response."""
     conn = side.conns[at]
     try:
         zxid, err, body = conn.hear(xid)
@@ -139,11 +139,11 @@ def hear(side, at, code, xid):
 
 
 class Script:
-    """Draws operations. Everything here comes from the seed, nothing from a server."""
+    """Generates operations from the seed alone, independently of any response."""
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
-        # Below a node of its own: sequential names count what its parent has seen.
+        # Use a fresh parent, because sequential names depend on the parent's history.
         self.top = f"/differ-{seed}"
         self.root = self.top + "/t"
         self.auths = 0
@@ -313,7 +313,7 @@ class Differ:
             self.same(label, heard)
             self.calls += 1
             if heard[0] == ("closed",) or heard[0][1] in (-6, -115):
-                # Both hang up after these; the session lives on.
+                # Both servers close the connection after these, but the session survives.
                 self.same(label + " (end)", self.both(lambda side: is_closed(side.conns[at])))
                 self.come_back(label, at)
         elif what == "renew":
@@ -341,7 +341,7 @@ class Differ:
         """Applies `KNOWN`."""
         left, right = heard
         if len(left) > 1 and len(right) > 1 and left[1] == right[1] == -5:
-            # How far each has come shows only in the next write.
+            # Only the next write reveals each server's current zxid.
             zxids = self.both(lambda side: side.conns[0].call(jute.SET_DATA, buf(self.script.top) + buf(b"") + i32(-1))[0])
             left_at, right_at = (side.zxid(zxid) for side, zxid in zip(self.sides, zxids))
             if left_at != right_at:
@@ -358,7 +358,7 @@ class Differ:
         self.same(label + " (return)", self.both(back))
 
     def settle(self, label, skip=None):
-        """Every connection's ping comes after the events before it."""
+        """Compares events after a ping on each connection, whose reply follows all earlier events."""
         for at in range(SESSIONS):
             if at == skip:
                 continue

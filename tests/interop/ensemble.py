@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Real clients at servers that were started from ZooKeeper's own files: ensemble.py QUORATE
+"""Tests real clients against servers configured by ZooKeeper's own files: ensemble.py QUORATE
 
 Three servers from `zoo.cfg`, `myid` and a JAAS file. kazoo logs in by SASL, and grows and shrinks the ensemble; where ZKCLI names
 the command of zkCli, that does, too."""
@@ -81,7 +81,7 @@ class Ensemble:
         return client
 
     def follower(self):
-        """The number of one of the first three that does not lead."""
+        """The id of a follower among the first three servers."""
         for nth, at in enumerate(self.clients[:3]):
             with socket.create_connection(at.split(":")) as asked:
                 asked.sendall(b"srvr")

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Members and logins at two ensembles, compared: a real ZooKeeper's and one of ours, started from the same files.
+"""Compares reconfiguration and authentication between ZooKeeper and quorate, started from the same files.
 
 usage: ensemble_differ.py members|logins|demand LEFT RIGHT [--seed N] [--ops N]
 
-LEFT and RIGHT are HOST:PORT. `members` changes observers that nobody has started, 4 and 5, as the super user, and sends what is
-no change; it wants three servers with reconfigEnabled. `logins` goes through SASL and access lists that name its users; `demand`
-wants enforce.auth.schemes=sasl,digest. Users are super:admin and bob:secret. Exits with 1 at the first difference.
+LEFT and RIGHT are HOST:PORT. `members` reconfigures the unstarted observers 4 and 5 as the super user, and sends invalid
+changes; it needs three servers with reconfigEnabled. `logins` tests SASL and ACLs that name its users; `demand`
+needs enforce.auth.schemes=sasl,digest. Users are super:admin and bob:secret. Exits with 1 at the first difference.
 """
 
 import argparse
@@ -18,7 +18,7 @@ import time
 import jute
 from jute import Closed, Conn, acl, buf, i32, i64
 
-# Differences that are meant, each with its reason.
+# Intended differences, each with its reason.
 KNOWN = """
 - what changes nothing gets a new version in the reference, and none here
 - a voter that is added and not there keeps further changes waiting here (-14); so only observers are added
@@ -34,7 +34,7 @@ SUPER = i32(0) + buf("digest") + buf("super:test")
 
 
 def serving(address):
-    """Waits until somebody takes clients there."""
+    """Waits until the server accepts clients."""
     for _ in range(600):
         try:
             return Conn(address).close()
@@ -52,7 +52,7 @@ def closed(conn):
 
 
 def outcome(conn, code, record=b"", read=lambda body: body.rest()):
-    """What one request comes to, and whether the connection has ended with it."""
+    """Returns a request's result, or "closed" if the server closed the connection."""
     try:
         _, err, body = conn.call(code, record)
     except Closed:
@@ -80,7 +80,7 @@ class Digest:
 
 
 def login(conn, digest):
-    """What both steps are answered with: errors, and the names of what is said."""
+    """Returns the error codes and field names of both SASL steps."""
     steps, token = [], b""
     for _ in range(2):
         try:
@@ -154,7 +154,7 @@ def logins(addresses, rng, ops):
             yield "login", [login(conn, way) for conn in other]
         for code in (jute.GET_DATA, jute.GET_ACL):
             record = buf(path) + (b"\0" if code == jute.GET_DATA else b"")
-            # Times and zxids are each server's own: the error and the length tell.
+            # Times and zxids differ between servers, so compare only the error and the length.
             shown = [outcome(conn, code, record, lambda body: len(body.rest())) for conn in other]
             yield f"operation {code} on {entries} by {way.user}", shown
 

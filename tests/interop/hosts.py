@@ -1,7 +1,7 @@
-"""Hosts that are thrown away: each boots systemd in a root of its own, and has an address on a network that nobody else reaches.
+"""Disposable hosts. Each boots systemd in its own root and has an address on an isolated network.
 
-A root is a folder that stays as it is (this machine's own, unless another is named); what is written over it lies in memory. All of
-it is one tree of processes and mounts, gone with the one that started it. Takes root, and a kernel with overlayfs.
+A root is an in-memory overlay on an unchanged directory, by default this machine's root. All processes and mounts
+disappear with the process that started them. Requires root and a kernel with overlayfs.
 """
 import contextlib
 import os
@@ -17,8 +17,8 @@ INSIDE = "QUORATE_HOSTS"
 PATIENCE = 60
 LONGEST = 180
 
-# What a container runtime does: a root with /proc, /sys and some devices, in which systemd is process 1. `basic` waits for nothing
-# that belongs to a machine.
+# A minimal container runtime: a root with /proc, /sys and some devices, and systemd as process 1. `basic` does not wait
+# for hardware.
 BOOT = r"""
 set -e
 mount -t tmpfs none "$WORK"; mkdir "$WORK"/{upper,work,root}
@@ -45,13 +45,13 @@ echo "$NAME" >"$root/etc/hostname"; hostname "$NAME"
 printf '127.0.0.1 localhost\n%b' "$NAMES" >"$root/etc/hosts"
 printf '[Unit]\nDescription=Nothing but what is asked for\n' >"$root/etc/systemd/system/bare.target"
 for unit in systemd-networkd.service systemd-networkd.socket systemd-networkd-wait-online.service; do
-  ln -sf /dev/null "$root/etc/systemd/system/$unit" # The network is made from outside.
+  ln -sf /dev/null "$root/etc/systemd/system/$unit" # The network is configured from outside.
 done
 cd "$root"; pivot_root . .; umount -l .; cd /
 exec env -i container=test PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --unit=bare.target --show-status=0
 """
 
-# Reads what to do from files, and says when it is done. A command that fails leaves its line.
+# Runs commands from files and prints `done` after each file. Failed lines are recorded in /run/wrong.
 SHELL = r"""
 export HOME=/root TERM=dumb DEBIAN_FRONTEND=noninteractive; cd; set -mE
 trap '[[ $BASH_COMMAND == ". /run/step"* ]] || echo "line $LINENO: ${BASH_COMMAND%%$'"'\n'"'*}" >>/run/wrong' ERR
@@ -62,7 +62,7 @@ interrupt() { kill -INT -- "-$last"; wait "$last" || true; echo done; }
 
 
 def isolate():
-    """Starts this program again where nothing that it does is seen from outside, and ends with it."""
+    """Runs this program again in isolated namespaces, and exits when it does."""
     if os.environ.get(INSIDE):
         command("mount -t tmpfs none /mnt")
         return
@@ -83,7 +83,7 @@ def isolate():
 
 
 def clear(group):
-    """The kernel takes a moment to see that nobody is left in them."""
+    """Removes the cgroups. It retries, because the kernel takes a moment to notice that they are empty."""
     for _ in range(50):
         for folder, _, _ in os.walk(group, topdown=False):
             with contextlib.suppress(OSError):
@@ -94,7 +94,7 @@ def clear(group):
 
 
 def wire(pid, address):
-    """Gives the network name space of this process an address. The first one makes the network."""
+    """Assigns an address to a process's network namespace. The first call creates the network."""
     Host.started += 1
     if Host.started == 1:
         command("ip link set lo up; ip link add lan type bridge; ip link set lan up; ip addr add 10.0.0.254/24 dev lan")
@@ -139,7 +139,7 @@ class Host:
             raise RuntimeError(f"{self.name}: the shell has ended")
 
     def run(self, text):
-        """All of it in one shell, whose folder and variables stay. What it printed, and which lines failed."""
+        """Runs commands in a persistent shell. Returns their output and the failed lines."""
         with self.lock:
             (self.root / "run/step").write_text(text)
             self._do("step")
@@ -147,7 +147,7 @@ class Host:
             return (self.root / "run/said").read_text(errors="replace"), wrong.read_text() if wrong.exists() else ""
 
     def stay(self, text, word):
-        """Goes on beside what follows, until `interrupt`. Returns once it has said `word`."""
+        """Runs commands in the background until `interrupt`. Returns once they have printed `word`."""
         with self.lock:
             (self.root / "run/stays").write_text(text)
             self._do("stay")
@@ -155,13 +155,13 @@ class Host:
             return until(lambda: word in (now := said()) and now, lambda: f"never said {word!r}: {said()}")
 
     def interrupt(self):
-        """Ctrl-C for what stays."""
+        """Sends Ctrl-C to the background commands."""
         with self.lock:
             self._do("interrupt")
 
 
     def stop(self):
-        """All that runs there ends."""
+        """Kills all processes of the host."""
         self.booted.kill()
         self.booted.wait()
         self.shell.wait()

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Writes a little of everything to a ZooKeeper server, then prints all that it holds.
+"""Writes samples of every kind of data to a ZooKeeper server, then prints the server's contents.
 
 usage: import_data.py HOST:PORT [--more N]
 
 One line for each node: path, data and ACL in hexadecimal, the numbers of its Stat. A session with ephemerals stays
-open, so the server is to be killed, not asked to stop. `quorate import zookeeper` must come to the same lines, which
-`--print` shows of any server.
+open, so kill the server instead of stopping it. `quorate import zookeeper` must produce the same lines, which
+`--print` shows for any server.
 """
 
 import argparse

@@ -42,7 +42,7 @@ def acl(entries):
 
 
 def utf8(path):
-    """A path as everybody but Java writes it: there, characters beyond the basic plane take two groups."""
+    """Converts a path to standard UTF-8. Java encodes characters beyond the basic plane as two surrogates."""
     halves = path.decode("utf-8", "surrogatepass").encode("utf-16", "surrogatepass")
     return halves.decode("utf-16", "replace").encode()
 
@@ -85,7 +85,7 @@ class Closed(Exception):
 
 
 class Conn:
-    """One connection; `events` gathers what watches say."""
+    """One connection. `events` collects its watch events."""
 
     def __init__(self, address, timeout_ms=30000, session=0, password=bytes(16), last_zxid=0):
         host, port = address.rsplit(":", 1)
@@ -120,7 +120,7 @@ class Conn:
         try:
             self.sock.sendall(buf(i32(xid) + i32(code) + record))
         except ConnectionError:
-            pass  # What the server said before it hung up is still to be read.
+            pass  # Data sent before the server closed the connection can still be read.
         return xid
 
     def hear(self, xid):

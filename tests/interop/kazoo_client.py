@@ -21,7 +21,7 @@ from kazoo.security import make_digest_acl
 logging.basicConfig(level=logging.CRITICAL)
 TESTS = []
 
-# Seconds for what a slow machine may take its time with.
+# A timeout in seconds that is long enough for a slow machine.
 PATIENCE = 60
 
 
@@ -31,7 +31,7 @@ def test(f):
 
 
 class World:
-    """Clients of one test, and a node of its own."""
+    """One test's clients and root node."""
 
     def __init__(self, hosts):
         self.hosts = hosts
@@ -63,7 +63,7 @@ def eventually(check):
 
 
 def catch_up(client):
-    """Each client may have a server of its own, and a server's own state lags behind what others were told."""
+    """Syncs the client, because its server may lag behind writes that other clients have completed."""
     client.sync("/")
     return client
 
@@ -75,7 +75,7 @@ def together(*runs):
     def guarded(run):
         try:
             run()
-        except BaseException as why:  # Told by the caller's thread.
+        except BaseException as why:  # Raised again in the caller's thread.
             failures.append(why)
 
     threads = [threading.Thread(target=guarded, args=(run,)) for run in runs]
@@ -89,7 +89,7 @@ def together(*runs):
 
 
 def drop(client):
-    """The network goes away; the client finds its session again."""
+    """Drops the connection and waits until the client has resumed its session."""
     lost = threading.Event()
     back = threading.Event()
 

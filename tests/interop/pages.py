@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Compares the shape of the AdminServer's pages of a real ZooKeeper and of ours, fetched while both serve.
+"""Compares the structure of the AdminServer pages of a running ZooKeeper and a running quorate.
 
 usage: pages.py ZK ZK_ADMIN OURS OURS_ADMIN     (each HOST:PORT; `scripts/pages` starts both)
 
-On both the same is done first: a session with an ephemeral, and one that watches it. Then every page in the list of
-either is fetched; keys and the kinds of their values must be the same, all the way down. What a server counts or makes
-up is not compared. Keys that are ids, times or paths stand for each other. Exits with 1 if anything differs that is not
+Both get the same setup: a session with an ephemeral node, and one that watches it. Then every page that either server
+lists is fetched. Keys and value types must match at every depth; the values themselves are not compared.
+Keys that are ids, times or paths count as equal. Exits with 1 if anything differs that is not
 listed here with its reason.
 """
 
@@ -19,10 +19,10 @@ import urllib.request
 import jute
 from jute import Closed, Conn, acl, buf, i32
 
-# Pages that ours leaves out or answers with another place to ask: `quorate snapshot` saves and restores, and there are
+# Pages that quorate omits or answers with a pointer elsewhere: `quorate snapshot` saves and restores, and there are
 # no traces to mask.
 ELSEWHERE = {"last_snapshot", "voting_view", "set_trace_mask", "snapshot", "restore"}
-# page, path of the key: only the reference has it.
+# Keys that only ZooKeeper has: the page, the key's path and the reason.
 LACKS = [
     ("monitor", r".*", "queues between the reference's processors, its caches, its JVM"),
     ("environment", r"(java|user|jvm|host|zookeeper|os\.memory)\..*", "there is no Java, nor its heap"),
@@ -32,7 +32,7 @@ LACKS = [
     ("configuration", r".*", "a data directory of another kind"),
     ("initial_configuration", r".*", "a configuration of another kind"),
 ]
-# Only ours has it.
+# Keys that only quorate has.
 ADDS = [
     ("environment", r".*", "the system in the place of Java"),
     ("system_properties", r".*", "the system in the place of Java"),
@@ -48,7 +48,7 @@ def fetch(admin, path):
 
 
 def session(address):
-    """The reference shows pages before it takes sessions."""
+    """Connects with retries, because ZooKeeper serves pages before it accepts sessions."""
     until = time.monotonic() + 30
     while True:
         try:
@@ -71,7 +71,7 @@ def kind(value):
 
 
 def shape(value, at=""):
-    """Path of a key to kind of its value. Ids, times and znodes' paths are one key."""
+    """Maps each key's path to its value's type. Ids, times and znode paths all count as one key."""
     if isinstance(value, dict):
         found = {at: "object"} if at else {}
         for key, inner in value.items():

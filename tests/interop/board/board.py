@@ -1,5 +1,5 @@
-"""What people see of the dashboard: an empty cluster, a busy one, one whose leader dies while its page is open. Each page is
-looked at in three widths, light and dark: nothing may stick out sideways, and the browser may complain of nothing."""
+"""Tests the dashboard on an empty cluster, a busy one, and one whose leader dies while its page is open. Each page is
+checked at three widths, in light and dark mode. It must not overflow sideways or cause browser errors."""
 
 import base64
 import contextlib
@@ -19,13 +19,13 @@ from selenium.webdriver.common.keys import Keys
 import changes
 from world import Browser, Cluster, ask
 
-# A znode whose name and data a careless page would run.
+# A znode name and value that run as a script unless the page escapes them.
 EVIL = "<img src=x onerror=document.title='owned'>"
 CHILDREN = 1000
 
 
 def fill(node):
-    """Something in each realm, and a client that never rests."""
+    """Writes data to each realm and starts a client that generates constant load."""
     zk = KazooClient(node["zk"])
     zk.start()
     zk.create("/orders", b'{"open": 3, "note": "a value in JSON"}')
@@ -46,7 +46,7 @@ def fill(node):
     assert ask(node["consul"], "PUT", "/v1/kv/app/colour", "green")[0] == 200
 
     def work():
-        with contextlib.suppress(Exception):  # It ends with its node.
+        with contextlib.suppress(Exception):  # The client stops when its node dies.
             while True:
                 answers = [zk.set_async("/orders", b'{"open": 4}') for _ in range(8)]
                 answers += [zk.get_async("/orders") for _ in range(24)]
@@ -77,7 +77,7 @@ def main(program, shots=None):
         fill(nodes[0])
         browser.driver.get(home + "#/")
         browser.sees("ZooKeeper", "local reads", "p99.9")
-        time.sleep(20 if shots or os.environ.get("SAVE") else 2)  # A picture of a while.
+        time.sleep(20 if shots or os.environ.get("SAVE") else 2)  # Collect some history for screenshots.
         browser.look("busy-overview")
         browser.driver.get(home + "#/latency/zk/write")
         browser.sees("A write takes", "the leader’s disk", "ZooKeeper writes", "Until it is applied")
@@ -110,7 +110,7 @@ def main(program, shots=None):
 
 
 def pages(browser, home):
-    """All that is stored is found, a page at a time, and none of it is run."""
+    """All stored data can be browsed page by page, and none of it is executed."""
     driver = browser.driver
     driver.get(home + "#/data")
     browser.sees(EVIL, "orders")
@@ -147,7 +147,7 @@ def pages(browser, home):
     browser.sees("app/colour")
     driver.find_element(By.LINK_TEXT, "app/colour").click()
     browser.sees("green", "ModifyIndex")
-    # Without a mouse: the first stop leads past the head, the next ones are the pages.
+    # Keyboard navigation: the first tab stop skips the header, and the next ones link to the pages.
     driver.get(home + "#/")
     browser.sees("Members")
     driver.execute_script("document.activeElement.blur()")
@@ -162,7 +162,7 @@ def pages(browser, home):
 
 
 def strangers(admin):
-    """Another site's page has the browser send things here."""
+    """Cross-site requests are refused."""
     port = admin.split(":")[1]
     script = {"X-Quorate": "dashboard"}
     assert ask(admin, "POST", "/transfer", Origin="http://evil.example", **script)[0] == 403

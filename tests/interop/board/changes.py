@@ -1,4 +1,4 @@
-"""The pages that show who uses the cluster, what keys were, and that change something: each change is agreed to first."""
+"""Tests the pages for clients, key history and operations. Every change must ask for confirmation."""
 
 import base64
 import json
@@ -10,7 +10,7 @@ from selenium.webdriver.support.ui import Select
 
 from world import ask, within
 
-# What a careless page would run.
+# Text that the page must escape.
 SCRIPT = "<script>"
 
 
@@ -22,12 +22,12 @@ def etcd(node, call, **fields):
 
 
 def field(number, content):
-    """Of a protocol buffer, shorter than 128 bytes."""
+    """Encodes a protobuf field shorter than 128 bytes."""
     return bytes([number << 3 | 2, len(content)]) + content
 
 
 def history(browser, home, node):
-    """A key's revisions side by side, and an object of Kubernetes by its name."""
+    """The page compares a key's revisions and identifies a Kubernetes object by name."""
     driver = browser.driver
     for replicas in (1, 3):
         value = {"image": "web:7", "replicas": replicas, "note": SCRIPT}
@@ -55,7 +55,7 @@ def history(browser, home, node):
 
 
 def clients(browser, home, nodes):
-    """Two want the same lock, at two nodes. Whoever has it is ended by a button, and the other one has it."""
+    """Two clients on different nodes compete for a lock. Ending the holder's session by button passes the lock on."""
     driver, node = browser.driver, nodes[0]
     holder, waiter = KazooClient(node["zk"]), KazooClient(nodes[1]["zk"])
     lost, acquired = threading.Event(), threading.Event()
@@ -109,7 +109,7 @@ def clients(browser, home, nodes):
 
 
 def operate(browser, home, admin):
-    """Leadership, members and a snapshot. Each says what it does, and does nothing before somebody agrees."""
+    """Leadership transfer, membership changes and snapshots each explain their effect and wait for confirmation."""
     driver = browser.driver
     cluster = lambda: json.loads(ask(admin, "GET", "/cluster")[1])
     leader = cluster()["leader"]
@@ -140,14 +140,14 @@ def operate(browser, home, admin):
     browser.sees("From then on each write needs 3 of 4 voters: if one of them fails, nothing can be written.")
     browser.press("Give it a vote", "dialog")
     browser.sees("Not done:")
-    browser.complaints()  # Chromium tells of the refusal, too.
+    browser.complaints()  # Discard Chromium's log entry for the refusal.
     browser.press("Cancel", "dialog")
     browser.press("Remove: node 4")
     browser.press("Remove node 4", "dialog")
     browser.sees("is no member any more")
     browser.press("Close", "dialog")
     within(10, "three members", lambda: len(cluster()["members"]) == 3)
-    # The page learns of it a little later, and then all that stands below moves up.
+    # Wait for the page to update, because the buttons below the row will move.
     gone = "//button[@aria-label='Remove: node 4']"
     within(10, "a page without node 4", lambda: not driver.find_elements(By.XPATH, gone))
 
@@ -161,7 +161,7 @@ def operate(browser, home, admin):
 
 
 def reader(browser, cluster, id):
-    """Whoever may only see has no buttons, and is refused without them."""
+    """A read-only user sees no buttons, and direct requests are refused."""
     file = cluster.data / f"node-{id}.toml"
     config = file.read_text()
     file.write_text(config + 'may-see = ["anybody"]\n')
@@ -178,14 +178,14 @@ def reader(browser, cluster, id):
         assert ask(admin, method, path, **own)[0] == 403, path
     browser.driver.get(f"http://{admin}/#/clients")
     browser.sees("has the right to read all data")
-    browser.complaints()  # It has been refused what it asked for.
+    browser.complaints()  # Discard the log entries for the refused requests.
     file.write_text(config)
     cluster.kill(id)
     cluster.restart(id)
 
 
 def survive(browser, cluster):
-    """Each page goes on with another member when the node that it asks dies."""
+    """Each page fails over to another member when its node dies."""
     for path, words in [("clients/sessions", "ephemeral nodes"), ("data/keys", "/registry/pods/000"), ("operate", "Add a member"),
                         ("latency", "ZooKeeper writes")]:
         id = json.loads(ask(cluster.nodes()[0]["admin"], "GET", "/cluster")[1])["leader"]
@@ -194,7 +194,7 @@ def survive(browser, cluster):
         browser.sees(f"live from node {id}", words)
         cluster.kill(id)
         browser.sees(f"since node {id} fell silent", words, seconds=20)
-        # On a busy machine it may go on once more, past one that answers late.
+        # On a busy machine the page may also skip a node that responds late.
         moved = lambda: admin not in browser.driver.current_url and f"#/{path}" in browser.driver.current_url
         within(10, f"{path} at another node", moved)
         cluster.restart(id)

@@ -1,4 +1,4 @@
-"""A cluster on this machine and a Chromium that looks at its dashboard."""
+"""A local cluster, and a Chromium instance that shows its dashboard."""
 
 import contextlib
 import http.client
@@ -14,12 +14,12 @@ from selenium.webdriver.common.by import By
 
 WIDTHS = {"wide": 1280, "middle": 800, "phone": 390}
 DOCS = pathlib.Path(__file__).resolve().parents[3] / "docs"
-# What the repository keeps, by the names that `look` gives.
+# The screenshots that are kept in the repository, named as in `look`.
 KEPT = {"busy-overview-wide-light", "busy-overview-phone-dark", "busy-znode-wide-light", "busy-latency-wide-light", "broken-overview-wide-light"}
 
 
 def within(seconds, what, check):
-    """The first truth that `check` returns."""
+    """Polls `check` and returns its first truthy result."""
     end = time.monotonic() + seconds
     while True:
         with contextlib.suppress(Exception):
@@ -35,7 +35,7 @@ class Cluster:
     def __init__(self, program, data):
         self.data = pathlib.Path(data)
         self.program = program
-        for offset in range(21000, 28000, 700):  # Somebody may have one of the ports.
+        for offset in range(21000, 28000, 700):  # A port may be in use.
             command = [program, "dev", "--nodes", "3", "--data", data, "--port-offset", str(offset)]
             self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
             while self.process.poll() is None:
@@ -53,7 +53,7 @@ class Cluster:
         return node
 
     def restart(self, id):
-        """Until all members answer again, and one leads."""
+        """Restarts a node and waits until the cluster is healthy."""
         command = [self.program, "dev", "restart", str(id), "--data", str(self.data)]
         within(10, f"node {id} starts", lambda: subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).returncode == 0)
         within(60, "all is well", lambda: json.loads(ask(self.nodes()[0]["admin"], "GET", "/cluster")[1])["findings"] == [])
@@ -71,7 +71,7 @@ def ask(address, method, path, body=None, **headers):
 
 
 class Browser:
-    """Goes on when something is wrong, and tells all of it at the end."""
+    """Collects failures and reports them all at the end."""
 
     def __init__(self, shots):
         options = webdriver.ChromeOptions()
@@ -79,7 +79,7 @@ class Browser:
         options.add_argument("--hide-scrollbars")
         options.add_argument("--window-size=1280,900")
         if os.geteuid() == 0:
-            options.add_argument("--no-sandbox")  # It has none for root.
+            options.add_argument("--no-sandbox")  # Chromium's sandbox does not run as root.
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         self.driver = webdriver.Chrome(options, webdriver.ChromeService("/usr/bin/chromedriver"))
         self.shots = shots
@@ -89,7 +89,7 @@ class Browser:
         return self.driver.find_element(By.TAG_NAME, "body").text
 
     def sees(self, *words, seconds=30):
-        def all_there():  # Read once: a page that lives changes under whoever reads it slowly.
+        def all_there():  # Read the text once, because a live page changes between reads.
             text = self.text()
             return all(word in text for word in words)
 
@@ -99,24 +99,24 @@ class Browser:
             self.wrong.append(f"{why}, in:\n{self.text()}")
 
     def press(self, text, where="main"):
-        """A button, by its words or by what it is called."""
+        """Clicks a button, found by its text or its aria-label."""
         path = f"//{where}//button[normalize-space()='{text}' or @aria-label='{text}']"
         within(10, f"a button {text!r}", lambda: self.driver.find_element(By.XPATH, path).click() is None)
 
     def complaints(self):
-        """Of blocked scripts and styles among others, but not of a node that was killed."""
+        """Returns the browser's errors, such as blocked scripts, except those caused by a killed node."""
         said = (entry["message"] for entry in self.driver.get_log("browser"))
         return [line for line in said if "net::ERR_" not in line and "503" not in line]
 
     def look(self, name):
-        """The page as it is, in all widths, and nothing sticks out of it."""
+        """Checks at every width that the current page does not overflow."""
         for width, pixels in WIDTHS.items():
             for scheme in ("light", "dark") if self.shots or os.environ.get("SAVE") else ("light",):
                 media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
                 self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
                 size = {"width": pixels, "height": 860, "deviceScaleFactor": 1, "mobile": False}
                 self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-                time.sleep(0.1)  # What is drawn, and not styled, follows the scheme.
+                time.sleep(0.1)  # Let the canvases redraw in the new color scheme.
                 wide = self.driver.execute_script("return document.documentElement.scrollWidth")
                 if wide > pixels:
                     self.wrong.append(f"{name} is {wide} wide in {pixels}")

@@ -1,4 +1,4 @@
-"""The servers of `quorate dev`, to kill one and start it again: needs CLUSTER=FILE, its cluster.json."""
+"""Kills and restarts the servers of `quorate dev`. Needs CLUSTER=FILE, the path of its cluster.json."""
 
 import json
 import os
@@ -16,7 +16,7 @@ def servers():
 
 
 def kill(server):
-    """Ends it as a loss of power would. Gives who starts it again."""
+    """Kills the server with SIGKILL and returns a function that restarts it."""
     program = os.readlink("/proc/%d/exe" % server["pid"])
     os.kill(server["pid"], signal.SIGKILL)
     data = os.path.dirname(os.environ["CLUSTER"])

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Hosts without a server of their own: hosts.py QUORATE [CHECK...], as root. They are network namespaces that it makes."""
+"""Tests client hosts, simulated by network namespaces: hosts.py QUORATE [CHECK...]. Requires root."""
 
 import os
 import sys
@@ -43,7 +43,7 @@ class World:
                 file.write(host.address)
 
     def client(self, host):
-        """All hosts ask the same server: who they are follows from where they ask."""
+        """All hosts use the same server, which identifies them by source address."""
         if host not in self.clients:
             self.clients[host] = consul.Consul(host=self.servers[0].address, port=8500)
         return self.clients[host]
@@ -53,7 +53,7 @@ class World:
             return question(self.client(host))
 
     def healthy(self):
-        """The addresses of the nodes whose instances are well, as another host sees them."""
+        """The addresses of the nodes with healthy instances, as seen from another host."""
         found = self.ask(self.servers[1], lambda client: client.health.service("web", passing=True))[1]
         return sorted(entry["Node"]["Address"] for entry in found)
 
@@ -67,7 +67,7 @@ class World:
 
 @check
 def equal_ids(world):
-    """The same ID on two hosts is two services, and each one's check asks its own host."""
+    """The same ID on two hosts gives two services, and each check probes its own host."""
     eventually(lambda: has_leader(world))
     both = [world.a.address, world.b.address]
     for host in (world.a, world.b):
@@ -94,7 +94,7 @@ def has_leader(world):
 
 @check
 def dead_host(world):
-    """A host that is cut off is critical after ten seconds, and all that runs there; it comes back by itself."""
+    """A disconnected host and its services turn critical after ten seconds, and recover when it reconnects."""
     both, began = [world.a.address, world.b.address], time.time()
     eventually(lambda: world.healthy() == both)
     status = lambda: world.ask(world.servers[2], lambda client: [
@@ -119,7 +119,7 @@ def haproxy(world):
     world.lan.start(world.a, "haproxy", "-db", "-f", "haproxy.cfg")
 
     def answers():
-        """Who answers when it is asked ten times."""
+        """The set of backends that respond to ten requests."""
         try:
             with world.a.inside():
                 asked = [urllib.request.urlopen("http://127.0.0.1:9000/name", timeout=PATIENCE) for _ in range(10)]

@@ -16,7 +16,7 @@ def ip(*words):
 
 
 def enter(namespace):
-    """What this thread opens from now on is opened there."""
+    """Moves this thread into the network namespace."""
     if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What Patroni asks of Consul, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""Tests Patroni's use of Consul, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
 
 import http.server
 import json
@@ -16,7 +16,7 @@ from patroni.dcs.consul import Consul
 
 logging.basicConfig(level=logging.CRITICAL)
 
-# Seconds after which a leader is gone that is not heard of: as few as Consul allows. Real clusters have 30.
+# The leader lock's TTL in seconds: the minimum that Consul allows. Real clusters use 30.
 TTL = 20
 
 
@@ -32,7 +32,7 @@ class World:
             "consul": {"host": host or HOSTS[ord(name[0]) % len(HOSTS)], "register_service": True},
         })
         assert isinstance(dcs, Consul)
-        dcs.watch(None, 0)  # The first is none: Patroni has just set its time to live.
+        dcs.watch(None, 0)  # The first watch returns at once, because Patroni has just set its TTL.
         return dcs
 
 
@@ -65,7 +65,7 @@ def bootstrap(world):
 
 @check
 def leader_lock(world):
-    """Kept for longer than its time to live by who refreshes it, lost by who does not, and regained."""
+    """A renewed lock outlives its TTL. A lock that is not renewed is lost, and can be acquired again."""
     a, b = world.node("a"), world.node("b")
     silent, rival = [world.node(name, scope=world.scope + "-2") for name in ("silent", "rival")]
     for holder, other in ((a, b), (silent, rival)):
@@ -87,7 +87,7 @@ def leader_lock(world):
 
 @check
 def failover_and_config(world):
-    """Keys that are replaced only by whoever has seen their newest state."""
+    """An update succeeds only with the key's latest version."""
     a, b = world.node("a"), world.node("b")
     assert a.set_config_value('{"n": 1}')
     old = b.get_cluster().config
@@ -118,7 +118,7 @@ def watch(world):
 
 
 class Api(http.server.BaseHTTPRequestHandler):
-    """Patroni's own, which says whether it is what it is asked for."""
+    """A stand-in for Patroni's REST API, which reports the role `primary`."""
 
     def do_GET(self):
         self.send_response(200 if self.path == "/primary" else 503)
@@ -130,7 +130,7 @@ class Api(http.server.BaseHTTPRequestHandler):
 
 @check
 def service(world):
-    """Nodes are a service whose check asks their own API; the primary has the tag `primary`."""
+    """Nodes register as a service whose check probes their API. The primary has the tag `primary`."""
     api = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Api)
     threading.Thread(target=api.serve_forever, daemon=True).start()
     a = world.node("a")
@@ -143,7 +143,7 @@ def service(world):
 
 @check
 def killed(world):
-    """The servers' leader dies, then the server that both nodes speak to: the lock stays whose it is."""
+    """The lock keeps its holder when the Consul leader dies, and when the server that both nodes use dies."""
     if not cluster.is_known():
         raise LeftOut("no CLUSTER names the servers")
     with_leader = world.node("a")._client.status.leader()

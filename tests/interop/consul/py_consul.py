@@ -22,7 +22,7 @@ class World:
 
 @check
 def keys(world):
-    """Written, compared and set, listed, waited for and deleted."""
+    """Put, compare-and-set, list, blocking get and delete."""
     c, key = world.client(), world.scope + "/a b/ü"
     index, nothing = c.kv.get(key)
     assert nothing is None
@@ -55,7 +55,7 @@ def transactions(world):
 
 @check
 def locks(world):
-    """A lock, its session and who else wants it."""
+    """Two sessions compete for a lock."""
     c, other = world.client(), world.client(1)
     mine, theirs = [client.session.create(world.scope, ttl=10, lock_delay=0) for client in (c, other)]
     assert c.kv.put(world.scope, "mine", acquire=mine) and not other.kv.put(world.scope, "theirs", acquire=theirs)
@@ -71,7 +71,7 @@ def locks(world):
 
 @check
 def services(world):
-    """Registered with its agent, refreshed, seen by others, being worked on, and gone."""
+    """A service is registered, updated, discovered, put into maintenance and deregistered."""
     c, other, name = world.client(), world.client(1), world.scope
     ttl = consul.Check.ttl("10s")
     assert c.agent.service.register(name, service_id=name + "/1", port=80, tags=["a", "b"], check=ttl, meta={"k": "v"})

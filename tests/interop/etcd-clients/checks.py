@@ -1,17 +1,17 @@
-"""What the Python programs of this folder share: checks by name, and patience."""
+"""Shared helpers for the Python tests in this directory: named checks and timeouts."""
 
 import os
 import sys
 import time
 import traceback
 
-# Seconds for what a slow machine may take its time with.
+# A timeout in seconds that is long enough for a slow machine.
 PATIENCE = 30
 CHECKS = []
 
 
 class LeftOut(Exception):
-    """This client, or this cluster, does not have what a check needs."""
+    """The check is skipped, because the client or cluster lacks a feature."""
 
 
 def check(f):
@@ -20,7 +20,7 @@ def check(f):
 
 
 def eventually(condition, patience=PATIENCE):
-    """Waits until the condition holds, and gives what it gave."""
+    """Waits until the condition is truthy and returns its value."""
     until = time.time() + patience
     while time.time() < until:
         found = condition()
@@ -31,7 +31,7 @@ def eventually(condition, patience=PATIENCE):
 
 
 def fails(error, f):
-    """Calls f, which must raise this error; gives the error."""
+    """Calls f, which must raise this error, and returns the error."""
     try:
         f()
     except error as why:
@@ -40,14 +40,14 @@ def fails(error, f):
 
 
 def run_all(part, world, names, end=lambda: None):
-    """Gives each check a new world; ends the program with 1 if one failed, after `end`."""
+    """Runs each check in a new world, calls `end`, and exits with 1 if any check failed."""
     failed = 1
     try:
         failed = count_failures(part, world, names)
         sys.stdout.flush()
     finally:
         end()
-        # Clients' own threads are not waited for: some of them never end.
+        # Do not wait for the clients' threads, since some never end.
         os._exit(1 if failed else 0)
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The commands that people type: etcdctl.py ETCDCTL HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""Tests common etcdctl commands: etcdctl.py ETCDCTL HOST:PORT[,HOST:PORT...] [CHECK...]"""
 
 import base64
 import hashlib
@@ -15,11 +15,11 @@ from checks import PATIENCE, LeftOut, check, eventually, run_all
 
 
 class Failed(Exception):
-    """What etcdctl said before it ended with an error."""
+    """etcdctl failed. The exception holds its output."""
 
 
 class World:
-    """Keys of one check's own."""
+    """A separate key prefix for one check."""
 
     def __init__(self):
         self.root = "interop-%s/" % uuid.uuid4().hex
@@ -34,7 +34,7 @@ def command(words, endpoints=None):
 
 
 def ctl(*words, given="", endpoints=None):
-    """One command; gives the lines that it printed."""
+    """Runs a command and returns its output lines."""
     done = subprocess.run(command(words, endpoints), input=given, capture_output=True, text=True, timeout=2 * PATIENCE)
     if done.returncode:
         said = [line for line in (done.stdout + done.stderr).splitlines() if not line.startswith('{"level"')]
@@ -60,7 +60,7 @@ def same(found, wanted):
 
 
 class Running:
-    """A command that goes on until it is ended."""
+    """A command that runs until it is stopped."""
 
     def __init__(self, *words, endpoints=None):
         self.output = tempfile.TemporaryFile("w+")
@@ -76,7 +76,7 @@ class Running:
         self.process.stdin.flush()
 
     def wait_for(self, *wanted):
-        """Until these lines have been printed in this order, others between them or not."""
+        """Waits until these lines have been printed in order. Other lines may come between them."""
         def came():
             rest = iter(self.lines())
             return all(any(re.search(want, line) for line in rest) for want in wanted)
@@ -249,7 +249,7 @@ def endpoints(world):
 def hashkv(world):
     revision = data("put", world.key("a"), "1")["header"]["revision"]
     for endpoint in HOSTS.split(","):
-        ctl("get", world.key("a"), endpoints=endpoint)  # So that each has applied it.
+        ctl("get", world.key("a"), endpoints=endpoint)  # Ensures that this member has applied the write.
     same(len({one["HashKV"]["hash"] for one in data("endpoint", "hashkv", "--cluster", "--rev", revision)}), 1)
 
 
@@ -301,7 +301,7 @@ def snapshot(world):
             whole = saved.read()
         same(len(whole) % 512, 32)
         same(hashlib.sha256(whole[:-32]).digest(), whole[-32:])
-        if VERSION < (3, 6):  # Newer ones have it in etcdutl.
+        if VERSION < (3, 6):  # Newer releases moved these commands to etcdutl.
             status = data("snapshot", "status", file)
             assert status["totalKey"] > 0 and status["revision"] > 1, status
             ctl("snapshot", "restore", file, "--data-dir", os.path.join(folder, "restored"))

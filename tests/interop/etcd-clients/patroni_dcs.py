@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What Patroni asks of etcd, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""Tests Patroni's use of etcd, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
 
 import json
 import logging
@@ -15,7 +15,7 @@ from checks import PATIENCE, check, eventually, run_all
 
 logging.basicConfig(level=logging.CRITICAL)
 
-# Seconds after which a leader is gone that is not heard of. Real clusters have 30.
+# The leader lock's TTL in seconds. Real clusters use 30.
 TTL = 5
 
 
@@ -65,7 +65,7 @@ def bootstrap(world):
 
 @check
 def leader_lock(world):
-    """Taken, kept longer than its time to live, given back, and taken by another."""
+    """The lock is acquired, held beyond its TTL, released, and acquired by another node."""
     a, b = world.node("a"), world.node("b")
     member(a), member(b)
     assert a.attempt_to_acquire_leader() and not b.attempt_to_acquire_leader()
@@ -85,7 +85,7 @@ def leader_lock(world):
 
 @check
 def leader_lost(world):
-    """A leader that falls silent loses the lock when its lease ends; the others are woken."""
+    """An unresponsive leader loses the lock when its lease expires, and the other nodes wake."""
     a, b = world.node("a"), world.node("b")
     member(a), member(b)
     assert a.attempt_to_acquire_leader()
@@ -105,7 +105,7 @@ def leader_lost(world):
 
 @check
 def lost_lease(world):
-    """A leader whose lease vanished takes its lock again with the next, in one nested transaction."""
+    """A leader whose lease has vanished reacquires its lock with a new lease, in one nested transaction."""
     a, b = world.node("a"), world.node("b")
     member(a)
     assert a.attempt_to_acquire_leader()
@@ -120,7 +120,7 @@ def lost_lease(world):
 
 @check
 def failover_and_config(world):
-    """Keys that are replaced only by whoever has seen their newest state."""
+    """An update succeeds only with the key's latest version."""
     a, b = world.node("a"), world.node("b")
     assert a.set_config_value('{"n": 1}')
     old = eventually(lambda: b.get_cluster().config)

@@ -13,7 +13,7 @@ from checks import PATIENCE, check, eventually, fails, run_all
 
 
 class World:
-    """Clients of one check, each at the next member, and a directory of its own."""
+    """One check's directory and clients. Each client connects to the next member."""
 
     turns = itertools.count()
 
@@ -95,7 +95,7 @@ def watches(world):
 
 @check
 def locks(world):
-    """Its recipe: in-order keys, times to live and waits together."""
+    """The lock recipe combines in-order keys, TTLs and watches."""
     order = []
 
     def work(n):

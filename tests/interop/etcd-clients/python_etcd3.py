@@ -15,7 +15,7 @@ from checks import PATIENCE, check, eventually, fails, run_all
 
 
 class World:
-    """Clients of one check, each at the next member, and a prefix of its own."""
+    """One check's key prefix and clients. Each client connects to the next member."""
 
     turns = itertools.count()
 
@@ -28,7 +28,7 @@ class World:
 
 
 class Heard:
-    """The events of a watch, gathered by a thread of its own."""
+    """Collects a watch's events in a background thread."""
 
     def __init__(self, watch):
         self.events = []
@@ -136,7 +136,7 @@ def watches(world):
 
 @check
 def many_watches(world):
-    """As many as a service has that watches each of its keys, over one stream."""
+    """One stream carries many watches, as for a service that watches each of its keys."""
     c, other = world.client(), world.client()
     heard = [Heard(c.watch(world.root + str(n))) for n in range(200)]
     for n in range(200):
@@ -147,7 +147,7 @@ def many_watches(world):
 
 @check
 def said_all(world):
-    """A client that has ended its side of a stream, having said all, still gets every answer."""
+    """A half-closed stream still receives all responses."""
     c = world.client()
     lease = c.lease(30)
     renewal = etcd3.etcdrpc.LeaseKeepAliveRequest(ID=lease.id)
@@ -234,7 +234,7 @@ def locks(world):
                 held[0] -= 1
                 lock.refresh()
                 assert lock.release()
-        except BaseException as why:  # Told below.
+        except BaseException as why:  # Reported below.
             failures.append(why)
 
     threads = [threading.Thread(target=work, args=(world.client(),)) for _ in range(3)]
@@ -276,7 +276,7 @@ def store_hash(world):
 
 @check
 def users(world):
-    """Without authentication a client that names a user is told so."""
+    """Logging in fails with etcd's error if authentication is disabled."""
     host, port = HOSTS[0].rsplit(":", 1)
     why = fails(grpc.RpcError, lambda: etcd3.client(host=host, port=int(port), user="u", password="p", timeout=PATIENCE))
     assert why.code() == grpc.StatusCode.FAILED_PRECONDITION

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The same seeded random requests by HTTP to an etcd and to a server of ours, every answer compared.
+"""Sends the same seeded random HTTP requests to etcd and to quorate, and compares every response.
 
 usage: web.py gateway|v2 ETCD OURS [--ops N] [--seed N]
 
@@ -49,7 +49,7 @@ class Side:
 
 
 class Heard:
-    """The events for one who waits, gathered by a thread of its own; `None` is the end."""
+    """Collects a watcher's events in a background thread. `None` marks the end."""
 
     def __init__(self, side, target, plain):
         self.conn, self.said = http.client.HTTPConnection(side.address, timeout=3600), []
@@ -64,7 +64,7 @@ class Heard:
                     self.said.append(plain(side, line))
                 self.said.append(None)
             except (OSError, ValueError, AttributeError, http.client.HTTPException):
-                pass  # It was ended here.
+                pass  # The test closed the connection.
 
         threading.Thread(target=gather, daemon=True).start()
 
@@ -96,7 +96,7 @@ class Keys:
         self.now = 0
 
     def plain(self, side, body):
-        """An answer without what differs between servers: indexes count from each one's start."""
+        """Normalizes a response: indexes become relative to the server's starting index."""
         try:
             found = json.loads(body)
         except ValueError:
@@ -134,7 +134,7 @@ class Keys:
             kind = {"Content-Type": "application/x-www-form-urlencoded"}
             asked = (target, text, kind) if in_body else (target + "?" + text, None, None)
             status, headers, body = side.ask(verb, *asked)
-            if status in (301, 307):  # Go's router wants clean paths; ours takes what is meant.
+            if status in (301, 307):  # Go's router redirects to the clean path; quorate accepts either.
                 status, headers, body = side.ask(verb, re.sub("//+", "/", asked[0]), *asked[1:])
             index = int(headers["X-Etcd-Index"] or 0)
             has_term = [headers[name] is not None for name in ("X-Raft-Index", "X-Raft-Term", "X-Etcd-Cluster-Id")]
@@ -176,7 +176,7 @@ class Keys:
             form.pop("recursive", None)
             form.pop("dir", None)
         if verb == "PUT" and form.get("prevExist") == "true" and not form.get("value") and form.get("refresh") != "true":
-            form["value"] = "x"  # Else it might be a directory's time to live.
+            form["value"] = "x"  # Otherwise this might update a directory's TTL.
         if form.get("refresh") == "true" and form.get("prevExist") == "true":
             form.pop("prevExist")
         self.both(verb, path, form, indexes)
@@ -204,7 +204,7 @@ class Keys:
         return [what, heard, 12]
 
     def collect(self):
-        """Compares what those who wait have been told; each is given up after some steps."""
+        """Compares the events that the watchers have received. Each watcher is closed after a few steps."""
         for wait in self.waits:
             what, heard, _ = wait
             until = time.time() + 5
@@ -222,7 +222,7 @@ class Keys:
         [one.end() for one in wait[1]]
 
     def expire(self):
-        """Both lose a node when its second is over."""
+        """Both servers expire a node with a TTL of one second."""
         [self.end(wait) for wait in self.waits]
         self.waits = []
         path = "/mortal"
@@ -296,7 +296,7 @@ class Gateway:
             if rng.random() < 0.12:
                 out[name] = rng.choice(values)
         if out.get("sort_target") and out.get("sort_target") != "MOD":
-            out["sort_target"] = "KEY"  # Equal ones come in any order.
+            out["sort_target"] = "KEY"  # Ties may come in any order.
         return out
 
     def text(self, key):

@@ -38,7 +38,7 @@ public class Interop {
         void run(String root) throws Exception;
     }
 
-    /** Seconds for what a slow machine may take its time with. */
+    /** A timeout in seconds that is long enough for a slow machine. */
     static final int PATIENCE = 60;
 
     static String hosts;
@@ -186,7 +186,7 @@ public class Interop {
         }
     }
 
-    /** The connection is lost and comes back; its watches hear what was missed. */
+    /** After a reconnect, watches fire for the changes that were missed. */
     static void reconnect(String root) throws Exception {
         try (ZooKeeper zk = connect(); ZooKeeper other = connect()) {
             zk.create(root, null, ZooDefs.Ids.OPEN_ACL_UNSAFE, CreateMode.PERSISTENT);
@@ -345,7 +345,7 @@ public class Interop {
                 }
             });
             node.close();
-            // Soon: the other client's server may lag behind.
+            // Retry, because the other client's server may lag.
             eventually("closed nodes go", () -> {
                 try {
                     return b.checkExists().forPath(root) == null;

@@ -19,31 +19,31 @@ const (
 	writers = 4
 )
 
-// change is one event of one object, as its writer was answered or as a watch told.
+// change is one event of one object, from a write's response or from a watch.
 type change struct {
 	revision    int
 	kind        watch.EventType
 	name, value string
 }
 
-// writer owns the objects whose number leaves its own as the remainder, so that it knows what should become of them.
+// writer owns the objects whose number modulo the writer count equals its own, so it knows their expected state.
 type writer struct {
 	done []change
-	// What was asked and not answered may have been done: values that were put, names that were deleted.
+	// Requests without a response may have taken effect: these values may have been put, and these names deleted.
 	maybePut, maybeDeleted map[string]bool
 	// The longest time between two answers.
 	pause time.Duration
 }
 
-// progress is what the parts of the churn tell each other.
+// progress is the state that the churn's goroutines share.
 type progress struct {
-	newest atomic.Int64 // the newest revision that a writer was told of
-	last   atomic.Int64 // that of the last write of all, once it is done
+	newest atomic.Int64 // the latest revision returned to a writer
+	last   atomic.Int64 // the revision of the final write, once it is done
 }
 
 // churn changes 1,000 objects while watches follow through each node and through the cache, and lists are read from
-// both. One node is killed and started again in the middle. Then all that was heard and read is compared with what the
-// writers did.
+// both. One node is killed and restarted halfway. Then all events and lists are compared with the
+// writers' records.
 func churn(t *test) {
 	p := &progress{}
 	started := revision(t, t.create("first", ""))
@@ -65,7 +65,7 @@ func churn(t *test) {
 	}
 	done := make([]*writer, writers)
 	all = append(all, func() {
-		defer p.last.CompareAndSwap(0, -1) // Should a writer fail, nobody waits for the last write.
+		defer p.last.CompareAndSwap(0, -1) // If a writer fails, readers must not wait for the final write.
 		var work []func()
 		for n := range done {
 			store := []storage.Interface{t.direct, t.store}[n%2]
@@ -93,7 +93,7 @@ func (t *test) write(store storage.Interface, own int, p *progress) *writer {
 				continue
 			}
 		} else {
-			// What is not there is made.
+			// A missing object is created.
 			put := func(kruntime.Object, storage.ResponseMeta) (kruntime.Object, *uint64, error) {
 				return configMap(name, value), nil, nil
 			}
@@ -124,7 +124,7 @@ func (t *test) write(store storage.Interface, own int, p *progress) *writer {
 	return w
 }
 
-// follow watches from a revision on until the last write, and goes on from where it was when a watch ends.
+// follow watches from a revision until the final write, and resumes whenever a watch ends.
 func (t *test) follow(name string, store storage.Interface, at int, p *progress) (heard []change) {
 	var ended time.Time
 	for {

@@ -17,7 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// moment is what a list said: its revision, and a sum over the names and revisions of its objects.
+// moment summarizes a list: its revision, and a checksum of its objects' names and revisions.
 type moment struct {
 	from     string
 	revision int
@@ -30,7 +30,7 @@ func weight(name string, revision int) uint64 {
 	return h.Sum64()
 }
 
-// readOften lists from the cache and from the server. Each list has all that was answered before it began.
+// readOften lists from the cache and from the server. Each list must include all writes acknowledged before it began.
 func (t *test) readOften(p *progress) (lists []moment) {
 	for n := 0; p.last.Load() == 0; n++ {
 		from, store := "the cache", t.store
@@ -89,7 +89,7 @@ func (t *test) killOne(after time.Duration) {
 	t.fail("no node leads")
 }
 
-// judge compares what each watch heard with what the writers did, and each list with the events up to its revision.
+// judge compares each watch's events with the writes, and each list with the events up to its revision.
 func (t *test) judge(done []*writer, heard map[string]*[]change, lists []moment, started, last int) {
 	answered := map[int]change{}
 	maybe := &writer{maybePut: map[string]bool{}, maybeDeleted: map[string]bool{}}

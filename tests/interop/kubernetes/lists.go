@@ -23,7 +23,7 @@ var listChecks = []check{
 	{"compaction", compaction, plain},
 }
 
-// options are those of a list of everything.
+// options returns the options for listing all objects.
 func options(change ...func(*storage.ListOptions)) storage.ListOptions {
 	o := storage.ListOptions{Predicate: storage.Everything, Recursive: true}
 	o.Predicate.GetAttrs = storage.DefaultNamespaceScopedAttr
@@ -53,10 +53,10 @@ func exactly(revision string) func(*storage.ListOptions) {
 	}
 }
 
-// lists reads 1,000 objects at once and in pages, while they change: all that is read is of one moment.
+// lists reads 1,000 changing objects, at once and in pages. Each list must be a consistent snapshot.
 func lists(t *test) {
 	const count = 1000
-	filler := strings.Repeat("x", 3000) // So that one answer does not hold them all.
+	filler := strings.Repeat("x", 3000) // The objects must not fit in one response.
 	var parts []func()
 	for part := range 10 {
 		parts = append(parts, func() {
@@ -112,7 +112,7 @@ func listsWithoutStreams(t *test) {
 	lists(t)
 }
 
-// compaction waits for kube-apiserver's own to drop what a client goes on from.
+// compaction waits until kube-apiserver's compactor discards the revision that a client continues from.
 func compaction(t *test) {
 	for n := range 10 {
 		t.create(fmt.Sprint(n), "")
@@ -123,7 +123,7 @@ func compaction(t *test) {
 	t.ok(err)
 	writes := 0
 	t.within(4*compactEvery, "that history is dropped", func() bool {
-		writes++ // Only what has been overtaken is dropped.
+		writes++ // Only superseded revisions are compacted.
 		t.update("0", fmt.Sprint(writes))
 		return t.store.CompactRevision() > then
 	})
@@ -135,7 +135,7 @@ func compaction(t *test) {
 	if !apierrors.IsResourceExpired(err) {
 		t.fail("a page of the past gives %v", err)
 	}
-	// The error tells how to go on with the newest state.
+	// The error carries a token for continuing at the latest revision.
 	rest := t.list(limit(5), after(err.(apierrors.APIStatus).Status().Continue))
 	t.same("the number of objects in the rest", len(rest.Items), 4)
 

@@ -23,7 +23,7 @@ Opens the store of kube-apiserver, with and without its watch cache, and prints 
 
 `
 
-// check runs on a store; both are given to it, to write past the cache.
+// check runs on one store. It also gets the direct store, for writes that bypass the cache.
 type check struct {
 	name   string
 	run    func(*test)

@@ -50,7 +50,7 @@ func objects(t *test) {
 	t.same("the length", len(t.update("large", string(large)).Data["value"]), len(large))
 }
 
-// conflicts counts in one object from all sides, then tries what has been overtaken.
+// conflicts increments one object concurrently, then tries writes based on a stale version.
 func conflicts(t *test) {
 	old := t.create("count", "0")
 	var all []func()
@@ -66,7 +66,7 @@ func conflicts(t *test) {
 	t.ok(t.store.Get(t.ctx, key("count"), storage.GetOptions{}, found))
 	t.same("the count", found.Data["value"], "80")
 
-	// What a client remembers may be old: a guard on it refuses, a mere suggestion is read again.
+	// A stale version fails as a precondition. As a cached suggestion it causes a fresh read.
 	guard := &storage.Preconditions{ResourceVersion: &old.ResourceVersion}
 	err := t.store.GuaranteedUpdate(t.ctx, key("count"), &corev1.ConfigMap{}, false, guard, addOne, nil)
 	if !storage.IsInvalidObj(err) {
@@ -95,9 +95,9 @@ func revision(t *test, o *corev1.ConfigMap) int {
 	return n
 }
 
-// eventsWithTTL puts events under shared leases, as kube-apiserver does, and sees each of them go in time.
+// eventsWithTTL puts events under shared leases, as kube-apiserver does, and checks that each expires on time.
 func eventsWithTTL(t *test) {
-	const count, ttl = 1500, 20 // Each lease is shared for a second, by a thousand at most.
+	const count, ttl = 1500, 20 // Each lease is reused for one second, by at most 1,000 objects.
 	store := t.open(events)
 	began := map[string]time.Time{}
 	var w watch.Interface

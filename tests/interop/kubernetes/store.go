@@ -23,27 +23,27 @@ import (
 )
 
 const (
-	// Whatever ought to come about has so long.
+	// The timeout for any expected event.
 	patience = 30 * time.Second
-	// History is dropped when it is between one and two of these old. Clusters have five minutes.
+	// History is compacted after one to two of these intervals. Real clusters use five minutes.
 	compactEvery = 10 * time.Second
 
 	configMaps = "/configmaps"
 	events     = "/events"
 )
 
-// test is what a check works with: stores of its own, below a prefix of its own.
+// test holds a check's stores and its private key prefix.
 type test struct {
 	ctx    context.Context
 	prefix string
-	// store is the one that is checked, direct always asks the server.
+	// store is the store under test. direct bypasses the cache.
 	store, direct storage.Interface
-	// cache is what stands in front of the store, or nil.
+	// cache is the watch cache in front of the store, or nil.
 	cache    *cacher.Cacher
 	cleanups []func()
 }
 
-// wrong ends a check.
+// wrong is the panic value that fails a check.
 type wrong string
 
 // run gives a check its stores and returns why it failed.
@@ -126,7 +126,7 @@ func (t *test) withCache() storage.Interface {
 	return delegator
 }
 
-// codec is that of kube-apiserver's own storage.
+// codec returns the codec that kube-apiserver's storage uses.
 func codec() kruntime.Codec {
 	binary := protobuf.NewSerializer(scheme.Scheme, scheme.Scheme)
 	version := corev1.SchemeGroupVersion
@@ -145,7 +145,7 @@ func configMap(name, value string) *corev1.ConfigMap {
 	}
 }
 
-// The next ones fail the check when their call fails.
+// The following helpers fail the check if their call fails.
 
 func (t *test) create(name, value string) *corev1.ConfigMap {
 	made := &corev1.ConfigMap{}
@@ -195,7 +195,7 @@ func (t *test) fail(format string, values ...any) {
 	panic(wrong(place + fmt.Sprintf(format, values...)))
 }
 
-// same compares what can be compared with ==.
+// same fails unless got == want.
 func (t *test) same(what string, got, want any) {
 	if got != want {
 		t.fail("%s is %v, not %v", what, got, want)

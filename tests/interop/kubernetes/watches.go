@@ -31,7 +31,7 @@ func from(revision string) func(*storage.ListOptions) {
 	return func(o *storage.ListOptions) { o.ResourceVersion = revision }
 }
 
-// object takes an event's out of the wrapping in which the cache keeps it to encode it once for many.
+// object unwraps an event's object. The cache wraps objects to encode them once for many watchers.
 func object(e watch.Event) (*corev1.ConfigMap, bool) {
 	if wrapped, is := e.Object.(kruntime.CacheableObject); is {
 		e.Object = wrapped.GetObject()
@@ -76,7 +76,7 @@ func watches(t *test) {
 			t.same("whether its revision is newer", revision(t, o) > revision(t, changed), true)
 		}
 	}
-	// Later ones hear the same, from wherever they begin.
+	// A watch that starts later receives the same events from its starting revision on.
 	late := t.watch(from(made.ResourceVersion))
 	defer late.Stop()
 	for _, want := range []string{"MODIFIED a", "DELETED a", "ADDED b"} {
@@ -85,7 +85,7 @@ func watches(t *test) {
 	}
 }
 
-// initialEvents asks for the state as events, then a bookmark, then what changes: a list and a watch in one.
+// initialEvents requests the state as events, then a bookmark, then changes: a list and a watch in one.
 func initialEvents(t *test) {
 	for n := range 100 {
 		t.create(fmt.Sprintf("%02d", n), "")
@@ -108,7 +108,7 @@ func initialEvents(t *test) {
 	t.same("the next event", got, "MODIFIED 42")
 }
 
-// bookmarks asks the server how far a watch of a quiet resource is, while others write.
+// bookmarks requests the progress of a watch on an idle resource while other resources change.
 func bookmarks(t *test) {
 	started := t.create("quiet", "").ResourceVersion
 	w := t.watch(from(started), func(o *storage.ListOptions) { o.ProgressNotify = true })
@@ -131,8 +131,8 @@ func bookmarks(t *test) {
 	}
 }
 
-// consistentReads lists from the cache what was written past it a moment ago. The cache asks the server how far its
-// watch is, and waits until that is far enough; none of the lists may fall back to the server.
+// consistentReads lists from the cache right after writes that bypass it. The cache requests its watch's progress
+// and waits until it has caught up. No list may fall back to the server.
 func consistentReads(t *test) {
 	metrics.Register()
 	const count = 100
@@ -141,7 +141,7 @@ func consistentReads(t *test) {
 	for n := range count {
 		written := configMap(strconv.Itoa(n), "")
 		t.ok(t.direct.Create(t.ctx, key(written.Name), written, nil, 0))
-		if n%2 == 0 { // Something else has the newest revision: no event will tell of it.
+		if n%2 == 0 { // Another resource has the latest revision, so no event will report it.
 			t.ok(t.direct.Create(t.ctx, configMaps+"-others/x"+written.Name, configMap("x", ""), nil, 0))
 		}
 		began := time.Now()

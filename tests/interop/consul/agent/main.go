@@ -1,5 +1,5 @@
-// Agent runs what programs ask of their host's agent with Consul's own Go client: services with checks, refreshes, maintenance,
-// local health, and a check that the server probes. The same against a real Consul and against quorate.
+// Agent tests the agent endpoints with Consul's Go client: services with checks, TTL updates, maintenance,
+// local health, and a probed check. It runs against both Consul and quorate.
 package main
 
 import (
@@ -58,7 +58,7 @@ func register(client *api.Client, name string, checks ...*api.AgentServiceCheck)
 	return func() { _ = client.Agent().ServiceDeregister(name) }, err
 }
 
-// until waits for a service's local health to be this.
+// until waits until a service's local health has the given status.
 func until(client *api.Client, service, status string) error {
 	found := ""
 	for end := time.Now().Add(10 * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {

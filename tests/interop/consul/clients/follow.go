@@ -37,7 +37,7 @@ var followers = []follower{
 	{"traefik", routes},
 }
 
-// renders has consul-template keep a file, and shows what is in it.
+// renders runs consul-template and reports the contents of the rendered file.
 func renders(host, template string) (func() string, func(), error) {
 	dir, err := os.MkdirTemp("", "interop-template-")
 	if err != nil {
@@ -66,7 +66,7 @@ func renders(host, template string) (func() string, func(), error) {
 	return shows, func() { runner.StopImmediately(); os.RemoveAll(dir) }, nil
 }
 
-// scrapes has Prometheus find what it would scrape.
+// scrapes runs Prometheus's service discovery and reports its targets.
 func scrapes(host, service string) (func() string, func(), error) {
 	registry := prometheus.NewRegistry()
 	settings := consul.DefaultSDConfig
@@ -107,7 +107,7 @@ func healthyTargets(group *targetgroup.Group) (ports []string) {
 	return ports
 }
 
-// routes makes the calls of Traefik's provider: it waits for news of all services and of all checks, then lists what has its tag.
+// routes imitates Traefik's provider: it watches all services and checks, and lists the tagged instances after each change.
 func routes(host, service string) (func() string, func(), error) {
 	client, ports := connect(host), shared{}
 	news := make(chan struct{}, 1)
@@ -154,7 +154,7 @@ func routes(host, service string) (func() string, func(), error) {
 	return ports.get, stop, nil
 }
 
-// listTagged takes an instance's health from the second list, at the place that the first has it: their orders must be the same.
+// listTagged pairs the catalog and health lists by position, so both must have the same order.
 func listTagged(client *api.Client, service string) (ports []string, err error) {
 	options := &api.QueryOptions{AllowStale: false, UseCache: false}
 	all, _, err := client.Catalog().Services(options)
@@ -177,7 +177,7 @@ func listTagged(client *api.Client, service string) (ports []string, err error) 
 	return ports, nil
 }
 
-// shared is a list of ports that one goroutine finds and another looks at.
+// shared is a list of ports that one goroutine writes and another reads.
 type shared struct {
 	lock sync.Mutex
 	text string
@@ -218,7 +218,7 @@ func (w *world) gather(host string) (crowd, func(), error) {
 	return all, stop, nil
 }
 
-// see waits until all of them show this.
+// see waits until all followers report these ports.
 func (c crowd) see(ports string) error {
 	return eventually(func() error {
 		for name, shows := range c {
@@ -230,7 +230,7 @@ func (c crowd) see(ports string) error {
 	})
 }
 
-// register adds an instance whose check stays as it is told.
+// register adds an instance whose check keeps the given status.
 func (w *world) register(client *api.Client, port int, status string) error {
 	return client.Agent().ServiceRegister(&api.AgentServiceRegistration{
 		ID: w.instance(port), Name: w.scope, Port: port, Tags: []string{"followed"},

@@ -27,7 +27,7 @@ func cluster() (all struct{ Nodes []server }, err error) {
 	return all, err
 }
 
-// kill ends the server as a loss of power would, and gives who starts it again.
+// kill kills the server abruptly and returns a function that restarts it.
 func (s server) kill() (restart func() error, err error) {
 	program, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", s.PID))
 	if err != nil {
@@ -48,7 +48,7 @@ func (s server) kill() (restart func() error, err error) {
 	return restart, process.Kill()
 }
 
-// goesOn kills the leader, and then the server that all clients speak to.
+// goesOn kills the leader, and then the server that all clients use.
 func goesOn(w *world) error {
 	if os.Getenv("CLUSTER") == "" {
 		return errLeftOut

@@ -1,4 +1,4 @@
-// Clients runs programs that live on Consul, as their packages have them, against a running cluster: consul-template, Prometheus'
+// Clients runs unmodified Consul applications against a running cluster: consul-template, Prometheus's
 // service discovery, and the calls that Vault's storage and Traefik's provider make.
 package main
 
@@ -21,7 +21,7 @@ Prints one line for each check; exits with 1 if any failed. With CLUSTER=FILE, t
 servers are killed, too, and started again.
 `
 
-// patience is for what a busy machine may take its time with.
+// patience is a timeout that is long enough for a busy machine.
 const patience = 60 * time.Second
 
 var errLeftOut = errors.New("no CLUSTER names the servers")
@@ -39,11 +39,11 @@ var checks = []check{
 	{"killed", goesOn},
 }
 
-// world is what a check has to itself.
+// world holds the resources of one check.
 type world struct {
 	hosts  []string
 	client *api.Client
-	// scope begins all names that it makes.
+	// scope is the prefix of all names that the check creates.
 	scope string
 }
 
@@ -59,7 +59,7 @@ func main() {
 			os.Exit(2)
 		}
 	}
-	log.SetOutput(io.Discard) // The packages tell much.
+	log.SetOutput(io.Discard) // The libraries log verbosely.
 	hosts, failed := strings.Split(os.Args[1], ","), false
 	for _, c := range checks {
 		if len(names) > 0 && !slices.Contains(names, c.name) {
@@ -93,7 +93,7 @@ func connect(host string) *api.Client {
 	return client
 }
 
-// eventually waits until there is nothing to complain of.
+// eventually retries until the function returns no error, or patience runs out.
 func eventually(complaint func() error) error {
 	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
 		if err := complaint(); err == nil || time.Now().After(end) {
@@ -102,7 +102,7 @@ func eventually(complaint func() error) error {
 	}
 }
 
-// first gives the first error of steps, which all have been done.
+// first returns the first non-nil error.
 func first(errors ...error) error {
 	for _, err := range errors {
 		if err != nil {

@@ -46,7 +46,7 @@ func stores(w *world) error {
 	if err := first(comparesAndSets(kv, path+"core/seal"), refusesLarge(kv, path+"large")); err != nil {
 		return err
 	}
-	// One that fails undoes all.
+	// One failed operation rolls back the transaction.
 	wrong := api.KVTxnOps{
 		{Verb: api.KVSet, Key: path + "half", Value: []byte("done")},
 		{Verb: api.KVCheckIndex, Key: path + "leases/00", Index: 1},
@@ -86,7 +86,7 @@ func comparesAndSets(kv *api.KV, key string) error {
 	return nil
 }
 
-// refusesLarge wants the words by which Vault knows that a value is too large.
+// refusesLarge checks the error text by which Vault recognizes an oversized value.
 func refusesLarge(kv *api.KV, key string) error {
 	large := bytes.Repeat([]byte("x"), 600<<10)
 	_, err := kv.Put(&api.KVPair{Key: key, Value: large}, nil)
@@ -100,7 +100,7 @@ func refusesLarge(kv *api.KV, key string) error {
 	return nil
 }
 
-// lock is one of Vault's servers: it leads while it has it.
+// lock creates the leader lock of one Vault server.
 func (w *world) lock(client *api.Client, value string) (*api.Lock, error) {
 	return client.LockOpts(&api.LockOptions{
 		Key: w.scope + "/core/lock", Value: []byte(value), SessionName: "Vault Lock", MonitorRetries: 5,
@@ -108,7 +108,7 @@ func (w *world) lock(client *api.Client, value string) (*api.Lock, error) {
 	})
 }
 
-// locks has two of Vault's servers lead by turns, each at a server of its own.
+// locks passes leadership between two Vault servers that use different Consul servers.
 func locks(w *world) error {
 	other := connect(w.hosts[len(w.hosts)-1])
 	one, err := w.lock(w.client, "one")
@@ -137,7 +137,7 @@ func locks(w *world) error {
 		return fmt.Errorf("two of them lead: %v", err)
 	case <-time.After(time.Second):
 	}
-	// What is written with the leader's session stops with it.
+	// Writes guarded by the leader's session fail once the session ends.
 	guarded := api.KVTxnOps{
 		{Verb: api.KVCheckSession, Key: held.Key, Session: held.Session},
 		{Verb: api.KVSet, Key: w.scope + "/guarded", Value: []byte("one")},

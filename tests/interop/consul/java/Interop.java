@@ -1,4 +1,4 @@
-// Java's clients of Consul as Maven Central has them, against running servers: consul-client with its caches, and a Spring Boot
+// Tests unmodified Java clients of Consul against running servers: consul-client with its caches, and a Spring Boot
 // application that takes its configuration from Consul and registers itself there. Interop HOST:PORT[,HOST:PORT...] [CHECK...]
 
 import com.google.common.net.HostAndPort;
@@ -33,7 +33,7 @@ public class Interop {
     }
 
     static Consul connect(String host) {
-        // Its caches wait for 10 s at a time, which is also how long it usually reads at most.
+        // The caches block for 10 s, which equals the default read timeout.
         return Consul.builder().withHostAndPort(HostAndPort.fromString(host)).withReadTimeoutMillis(20_000).build();
     }
 
@@ -165,6 +165,6 @@ public class Interop {
                 failed = true;
             }
         }
-        System.exit(failed ? 1 : 0); // The packages' own threads are not waited for.
+        System.exit(failed ? 1 : 0); // Do not wait for the libraries' threads.
     }
 }

@@ -40,7 +40,7 @@ public class Interop {
         void run(String root) throws Exception;
     }
 
-    /** Seconds for what a slow machine may take its time with. */
+    /** A timeout in seconds that is long enough for a slow machine. */
     static final int PATIENCE = 30;
 
     static Client client;
@@ -59,7 +59,7 @@ public class Interop {
         check("elections", Interop::elections);
         check("members", Interop::members);
         System.out.flush();
-        Runtime.getRuntime().halt(failed ? 1 : 0); // Its threads are not waited for.
+        Runtime.getRuntime().halt(failed ? 1 : 0); // Do not wait for jetcd's threads.
     }
 
     static void check(String name, Check check) {
@@ -179,7 +179,7 @@ public class Interop {
         same(wait(kv.get(bytes(root))).getCount(), 0L);
     }
 
-    /** One lease is kept alive by the client's own timer, another is left to end. */
+    /** The client keeps one lease alive and lets another expire. */
     static void expiry(String root) throws Exception {
         KV kv = client.getKVClient();
         List<LeaseKeepAliveResponse> renewals = new CopyOnWriteArrayList<>();

@@ -25,7 +25,7 @@ type differ struct {
 	bend int
 	show int
 
-	watching    bool // watches are not left out
+	watching    bool // watches are enabled
 	sinceEvents int  // operations since events were compared
 
 	step    int
@@ -52,14 +52,14 @@ func (d *differ) next() {
 	d.script.learn(op, pair[0])
 }
 
-// compare counts two answers and reports them if they are not alike.
+// compare counts a pair of responses and reports any difference.
 func (d *differ) compare(what string, request proto.Message, pair [2]answer) {
 	d.answers++
 	if d.answers == d.bend {
 		pair[1] = bent(pair[1], d.seed)
 	}
 	for i, a := range pair {
-		// An error that is no answer, or says that there is none, ends the run even when both sides have it.
+		// A transport error or timeout ends the run, even if both sides have it.
 		said, isAnswer := status.FromError(a.err)
 		if !isAnswer || said.Code() == codes.Unavailable || said.Code() == codes.DeadlineExceeded {
 			fmt.Printf("differ: FAILED, seed %d, operation %d: %s: %v\n  request: %s %s\n",
@@ -79,7 +79,7 @@ func (d *differ) compare(what string, request proto.Message, pair [2]answer) {
 	}
 }
 
-// outcome names what an answer says in a few words, to count them.
+// outcome summarizes a response for the statistics.
 func outcome(a answer) string {
 	if a.err != nil {
 		return errorText(a.err)
@@ -108,7 +108,7 @@ func outcome(a answer) string {
 	return "ok"
 }
 
-// difference names the first field that two answers do not share, or is empty.
+// difference names the first field in which two responses differ, or is empty.
 func difference(left, right answer) string {
 	if left.err != nil || right.err != nil {
 		l, r := left.String(), right.String()
@@ -132,7 +132,7 @@ func difference(left, right answer) string {
 		if a == b {
 			continue
 		}
-		// A field that only one side has moves all that follow.
+		// A field that only one side has shifts all later lines.
 		switch {
 		case i < len(l) && !named(r, a):
 			b = "nothing"
@@ -144,9 +144,9 @@ func difference(left, right answer) string {
 	return "something that has no name"
 }
 
-// settle takes out of an answer what each server makes up itself, and what the protocol leaves open:
-// the ids and the term in headers (only whether they are there is compared), and the order of pairs
-// that are equal in what they were sorted by.
+// settle normalizes the parts of a response that are server-specific or unspecified:
+// the ids and the term in headers (only their presence is compared), and the order of pairs
+// with equal sort values.
 func settle(request, message proto.Message) {
 	if m, ok := message.(interface{ GetHeader() *pb.ResponseHeader }); ok {
 		settleHeader(m.GetHeader())
@@ -194,15 +194,15 @@ func settleTxn(request *pb.TxnRequest, m *pb.TxnResponse) {
 	}
 }
 
-// settleTies puts pairs that are equal in what the answer was sorted by into the order of their keys.
-// When a limit cut the answer, the last group may have lost any of its members: then only what it was
-// sorted by is compared.
+// settleTies orders pairs with equal sort values by key.
+// If a limit truncated the response, the last group may lack any of its members, so only its
+// sort value is compared.
 func settleTies(request *pb.RangeRequest, m *pb.RangeResponse) {
 	if request == nil || request.SortTarget == pb.RangeRequest_KEY || len(m.Kvs) == 0 {
 		return
 	}
 	if request.SortTarget == pb.RangeRequest_VALUE && request.KeysOnly {
-		// The answer does not show what it was sorted by: all of it counts as one group.
+		// The response omits the sort values, so all pairs count as one group.
 		if m.More {
 			m.Kvs = make([]*mvccpb.KeyValue, len(m.Kvs))
 			for i := range m.Kvs {
@@ -237,7 +237,7 @@ func tied(target pb.RangeRequest_SortTarget, a, b *mvccpb.KeyValue) bool {
 		bytes.Equal(x.Value, y.Value)
 }
 
-// sortedBy keeps of a pair only what it was sorted by.
+// sortedBy reduces a pair to its sort value.
 func sortedBy(target pb.RangeRequest_SortTarget, kv *mvccpb.KeyValue) *mvccpb.KeyValue {
 	switch target {
 	case pb.RangeRequest_VERSION:

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// named says whether one of the lines is about the same field as this one.
+// named reports whether any of the lines describes the same field as line.
 func named(lines []string, line string) bool {
 	name, _, _ := strings.Cut(line, " ")
 	return slices.ContainsFunc(lines, func(other string) bool { return strings.HasPrefix(other, name+" ") })

@@ -1,7 +1,7 @@
 package main
 
-// What is not compared, and what is not sent, each with its reason. Ids of clusters and members, terms, ids of leases
-// that the server chose, and a second of a lease's time belong to each server; `settle` maps them.
+// The cases that are not compared or not sent, each with its reason. Cluster and member ids, terms, generated lease ids
+// and one second of a lease's TTL may differ between servers; `settle` normalizes them.
 const _ = `
 Left open by the protocol:
 - the order of pairs that are equal in what they were sorted by, and which of them a limit cuts off

@@ -67,7 +67,7 @@ func (s *script) rangeRequest() *pb.RangeRequest {
 	return r
 }
 
-// rangeStream asks for a range in pieces. Where it is cut into pieces is open, so they are joined.
+// rangeStream requests a range in chunks. Their boundaries are unspecified, so they are joined.
 func (s *script) rangeStream() operation {
 	r := s.rangeRequest()
 	if s.chance(800) {
@@ -103,7 +103,7 @@ func (s *script) deleteRange() operation {
 	}}
 }
 
-// deleteRequest draws mostly single keys and narrow ranges, so that something is left.
+// deleteRequest draws mostly single keys and narrow ranges, so that the store does not run empty.
 func (s *script) deleteRequest() *pb.DeleteRangeRequest {
 	r := &pb.DeleteRangeRequest{Key: s.key(), PrevKv: s.chance(400)}
 	switch {
@@ -138,7 +138,7 @@ func (s *script) compact() operation {
 	}}
 }
 
-// hash compares all that the servers hold, history included.
+// hash compares the servers' entire contents, including history.
 func (s *script) hash() operation {
 	r := &pb.HashKVRequest{}
 	if above := s.now - s.compacted; above > 0 && s.chance(500) {
@@ -149,7 +149,7 @@ func (s *script) hash() operation {
 	}}
 }
 
-// The largest number of operations that a server takes on one level, unless it is told otherwise.
+// The default limit of operations on one level of a transaction.
 const mostOperations = 128
 
 func (s *script) txn() operation {
@@ -238,7 +238,7 @@ func (s *script) crowd(r *pb.TxnRequest) {
 	many := mostOperations + s.rng.Intn(3) - 1
 	inner := &pb.TxnRequest{}
 	if s.chance(500) {
-		// What a nested transaction may hold is what the outer one has left.
+		// A nested transaction gets the remainder of the outer one's limit.
 		outer := 1 + s.rng.Intn(mostOperations)
 		for range many - outer {
 			inner.Success = append(inner.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("a"), CountOnly: true}}})
@@ -281,7 +281,7 @@ func deletesToTheEnd(r *pb.TxnRequest) (found bool) {
 	return found
 }
 
-// mindValues makes every put bring its own value and lease; `known` says why.
+// mindValues clears IgnoreValue and IgnoreLease in every put; `known` gives the reason.
 func mindValues(r *pb.TxnRequest) {
 	operations(r, func(op *pb.RequestOp) {
 		if put := op.GetRequestPut(); put != nil {

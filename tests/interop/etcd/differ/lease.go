@@ -15,14 +15,14 @@ import (
 )
 
 const (
-	// Ids that a server chose differ. Both sides call the nth of them chosen+n, and it is never attached to keys:
+	// Generated ids differ between servers, so the nth is mapped to chosen+n. Such a lease is never attached to keys:
 	// the hash of all pairs includes their leases.
 	chosen = int64(1) << 40
 	// The id of leases that are revoked as soon as they were granted.
 	shortLived = int64(555)
 )
 
-// real gives the id that a server knows a lease by.
+// real maps a common lease id to this server's id.
 func (s *side) real(id int64) int64 {
 	if n := id - chosen; n >= 0 && n < int64(len(s.leases)) {
 		return s.leases[n]
@@ -30,7 +30,7 @@ func (s *side) real(id int64) int64 {
 	return id
 }
 
-// common gives the id that both sides have in common.
+// common maps this server's lease id to the common id.
 func (s *side) common(id int64) int64 {
 	if n := slices.Index(s.leases, id); n >= 0 {
 		return chosen + int64(n)
@@ -38,7 +38,7 @@ func (s *side) common(id int64) int64 {
 	return id
 }
 
-// leaseID draws one that exists, when there is any, or another.
+// leaseID usually draws an existing lease, and otherwise an arbitrary id.
 func (s *script) leaseID() int64 {
 	if len(s.held) > 0 && s.chance(850) {
 		ids := make([]int64, 0, len(s.held))
@@ -80,7 +80,7 @@ func (s *script) grant() operation {
 	}}
 }
 
-// grantShort asks for less than a server gives, and revokes the lease before it could expire.
+// grantShort requests less than the minimum TTL, and revokes the lease before it expires.
 func (s *script) grantShort() operation {
 	r := &pb.LeaseGrantRequest{ID: shortLived, TTL: pick(s, int64(0), 1, -1, math.MinInt64, 2)}
 	return operation{kind: "lease", request: r, call: func(ctx context.Context, s *side) (proto.Message, error) {
@@ -157,7 +157,7 @@ func (s *side) settleLease(request, message proto.Message) {
 	}
 }
 
-// sameSecond takes times left that are a second apart for equal: each server has its own clock.
+// sameSecond treats remaining TTLs that differ by one second as equal, since each server has its own clock.
 func sameSecond(pair [2]answer) {
 	left, isLeft := pair[0].message.(*pb.LeaseTimeToLiveResponse)
 	right, isRight := pair[1].message.(*pb.LeaseTimeToLiveResponse)

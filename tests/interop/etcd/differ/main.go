@@ -81,7 +81,7 @@ func main() {
 	}
 }
 
-// parse takes flags before, between and behind the two addresses.
+// parse accepts flags before, between and after the two addresses.
 func parse(flags *flag.FlagSet, args []string) []string {
 	var rest []string
 	for len(args) > 0 {

@@ -14,8 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// kinds of operations and how often each is drawn, relative to the others. Some need that all events have
-// arrived. Several may share the name by which they are left out.
+// kinds lists the kinds of operations with their relative weights. Quiet ones need all events to have
+// arrived. Several kinds may share the name that --skip uses.
 var kinds = []struct {
 	name   string
 	weight int
@@ -43,7 +43,7 @@ var kinds = []struct {
 
 const kindNames = "put, range, rangestream, delete, txn, compact, hash, lease, watch"
 
-// without gives the weight of each kind, none for those that are named.
+// without returns the weight of each kind, with 0 for the named ones.
 func without(names string) ([]int, error) {
 	skipped := strings.FieldsFunc(names, func(r rune) bool { return r == ',' })
 	for _, name := range skipped {
@@ -60,8 +60,8 @@ func without(names string) ([]int, error) {
 	return weights, nil
 }
 
-// script draws operations. What it draws depends on the seed and on the revisions that the left server
-// told, so that requests can name revisions that matter.
+// script generates operations. They depend on the seed and on the revisions that the left server
+// returned, so that requests can name relevant revisions.
 type script struct {
 	rng     *rand.Rand
 	weights []int
@@ -85,7 +85,7 @@ func newScript(seed int64, weights []int) *script {
 	return s
 }
 
-// kind draws the kind of the next operation, as its place in `kinds`.
+// kind draws the kind of the next operation, as an index into `kinds`.
 func (s *script) kind() int {
 	at, kind := s.rng.Intn(s.total), 0
 	for at >= s.weights[kind] {
@@ -95,7 +95,7 @@ func (s *script) kind() int {
 	return kind
 }
 
-// learn takes from an answer what later requests refer to.
+// learn records the values of a response that later requests refer to.
 func (s *script) learn(op operation, a answer) {
 	if a.err != nil {
 		return
@@ -122,7 +122,7 @@ func (s *script) learn(op operation, a answer) {
 	}
 }
 
-// chance is true in so many of a thousand cases.
+// chance returns true with probability perMille/1000.
 func (s *script) chance(perMille int) bool { return s.rng.Intn(1000) < perMille }
 
 func pick[T any](s *script, from ...T) T { return from[s.rng.Intn(len(from))] }
@@ -169,7 +169,7 @@ func prefixEnd(key []byte) []byte {
 	return []byte{0}
 }
 
-// value draws short values that are often equal, some long ones, and very seldom one that no server takes.
+// value draws short values that are often equal, some long ones, and rarely an oversized one.
 func (s *script) value() []byte {
 	switch dice := s.rng.Intn(10000); {
 	case dice < 7500:
@@ -209,7 +209,7 @@ func (s *script) bound() int64 {
 	return pick(s, s.now, s.now-int64(s.rng.Intn(100)), s.now-int64(s.rng.Intn(100)), s.now+1, -1, 1, math.MinInt64, math.MaxInt64)
 }
 
-// strange adds a field to some requests that the protocol does not know; servers ignore it.
+// strange occasionally adds an unknown field to a request. Servers must ignore it.
 func strange[M proto.Message](s *script, message M) M {
 	if s.chance(10) {
 		unknown := protowire.AppendTag(nil, 999, protowire.BytesType)

@@ -27,7 +27,7 @@ type side struct {
 
 	leases  []int64 // the ids that this server chose
 	streams [streams]*stream
-	// Of all streams that were ended: messages with new events, and those whose header was ahead of them.
+	// Totals over closed streams: messages with new events, and those whose header was ahead of their events.
 	live, ahead int
 }
 
@@ -47,7 +47,7 @@ func dial(address string) (*side, error) {
 	}, nil
 }
 
-// answer is what a server said: a message or an error.
+// answer is a server's response: a message or an error.
 type answer struct {
 	message proto.Message
 	err     error
@@ -60,7 +60,7 @@ func (a answer) String() string {
 	return text(a.message)
 }
 
-// errorText holds all of a status that reaches clients.
+// errorText formats the parts of a status that clients see.
 func errorText(err error) string {
 	s := status.Convert(err)
 	out := fmt.Sprintf("%s %q", s.Code(), s.Message())
@@ -75,7 +75,7 @@ type operation struct {
 	kind    string
 	request proto.Message
 	call    func(context.Context, *side) (proto.Message, error)
-	done    func(proto.Message) // what to remember of the answer, if anything
+	done    func(proto.Message) // records values from the response; may be nil
 }
 
 // both calls the two servers at the same time and waits for both.

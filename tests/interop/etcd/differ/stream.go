@@ -14,34 +14,34 @@ const (
 	// Watch streams on each side. The last one has the watches that begin in the far future.
 	streams   = 3
 	farStream = streams - 1
-	// On every stream, this watch hears of the marker, which is written to see that events have arrived.
+	// Every stream has this watch on the marker key, which is written to detect that earlier events have arrived.
 	markerID  = int64(1) << 40
 	markerKey = "marker"
-	// An id for short use.
+	// An id for temporary watches.
 	spareID = markerID + 1
 )
 
-// stream is a watch stream of one side, and what arrived on it.
+// stream is one side's watch stream and the messages received on it.
 type stream struct {
 	raw     pb.Watch_WatchClient
 	end     context.CancelFunc
 	arrived chan *pb.WatchResponse
-	why     error // why nothing more arrives
+	why     error // the error that ended the stream
 	heard   map[int64]*heard
-	// The newest revision that was announced to all watches of the stream, and how often one was.
+	// The latest revision in a stream-wide progress notification, and the number of such notifications.
 	progress  int64
 	announced int
-	// Messages to watches that began with what is new, and those of them whose header was ahead of their events.
+	// Messages to watches that started at the current revision, and those whose header was ahead of their events.
 	live, ahead int
 }
 
-// heard is what one watch was told since the last comparison.
+// heard holds the messages that one watch has received since the last comparison.
 type heard struct {
 	joined  *pb.WatchResponse
-	last    int64 // the newest revision that it was told of
-	partial bool  // more of the last message is to come
-	old     bool  // it was there at the last comparison
-	live    bool  // it began with what is new
+	last    int64 // the latest revision received
+	partial bool  // more fragments will follow
+	old     bool  // the watch existed at the last comparison
+	live    bool  // the watch started at the current revision
 	ended   bool
 }
 
@@ -86,7 +86,7 @@ func (w *stream) askProgress() error {
 	return w.raw.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
 }
 
-// wait takes what arrives up to the message that is waited for.
+// wait processes messages until the wanted one arrives.
 func (w *stream) wait(ctx context.Context, wanted func(*pb.WatchResponse) bool) (*pb.WatchResponse, error) {
 	for {
 		select {
@@ -106,7 +106,7 @@ func (w *stream) wait(ctx context.Context, wanted func(*pb.WatchResponse) bool) 
 	}
 }
 
-// take files a message, and refuses what no watch may be told.
+// take records a message, and fails if it violates the watch guarantees.
 func (w *stream) take(r *pb.WatchResponse) error {
 	h := w.heard[r.WatchId]
 	wrong := func(what string) error { return fmt.Errorf("%s: %s", what, text(r)) }
@@ -131,7 +131,7 @@ func (w *stream) take(r *pb.WatchResponse) error {
 	case h == nil:
 		return wrong("a message to no watch")
 	case r.Canceled && h.ended && r.CompactRevision == 0:
-		return nil // `known` tells of this second one.
+		return nil // `known` explains this duplicate.
 	case h.ended:
 		return wrong("a message to a watch that had ended")
 	case r.Canceled:
@@ -142,7 +142,7 @@ func (w *stream) take(r *pb.WatchResponse) error {
 		}
 		return nil
 	case len(r.Events) == 0:
-		return nil // An announcement to one watch, which comes by the clock.
+		return nil // A periodic progress notification for one watch.
 	}
 	first, last := r.Events[0].Kv.GetModRevision(), r.Events[len(r.Events)-1].Kv.GetModRevision()
 	if first < h.last || first == h.last && !h.partial {
@@ -162,7 +162,7 @@ func (w *stream) take(r *pb.WatchResponse) error {
 	return nil
 }
 
-// catchUp waits until every watch was told of all up to the marker's revision.
+// catchUp waits until every watch has received all events up to the marker's revision.
 func (w *stream) catchUp(ctx context.Context, target int64, far bool) error {
 	if marker := w.heard[markerID]; marker.last < target {
 		if _, err := w.wait(ctx, func(*pb.WatchResponse) bool { return marker.last >= target }); err != nil {
@@ -183,7 +183,7 @@ func (w *stream) catchUp(ctx context.Context, target int64, far bool) error {
 	return nil
 }
 
-// collect hands over what a watch was told of since the last time, up to a revision.
+// collect returns the events that a watch has received since the last call, up to a revision.
 func (w *stream) collect(id, upTo int64) *pb.WatchResponse {
 	h := w.heard[id]
 	if h == nil {

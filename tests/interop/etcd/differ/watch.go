@@ -16,9 +16,9 @@ type watcher struct {
 	stream  int
 	id      int64
 	request *pb.WatchCreateRequest
-	// It begins before what was compacted, and so ends soon.
+	// The watch starts at a compacted revision, so it will end soon.
 	compacted bool
-	// It was cancelled while events may have been under way.
+	// The watch was cancelled while events may have been in flight.
 	cut bool
 }
 
@@ -56,7 +56,7 @@ func (s *script) watch() operation {
 	}}
 }
 
-// spoil has a watch's id not drawn again on its stream.
+// spoil prevents a watch's id from being reused on its stream.
 func (s *script) spoil(w *watcher) {
 	if s.spoilt[w.stream] == nil {
 		s.spoilt[w.stream] = map[int64]bool{}
@@ -64,7 +64,7 @@ func (s *script) spoil(w *watcher) {
 	s.spoilt[w.stream][w.id] = true
 }
 
-// cancelQuiet ends a watch, seldom one that is not there, when all events have arrived.
+// cancelQuiet cancels a watch, rarely a nonexistent one, after all events have arrived.
 func (s *script) cancelQuiet() operation {
 	if len(s.watchers) == 0 || s.chance(50) {
 		return s.cancelNone()
@@ -73,12 +73,12 @@ func (s *script) cancelQuiet() operation {
 	w := s.watchers[at]
 	s.watchers = slices.Delete(s.watchers, at, at+1)
 	if w.stream == farStream {
-		s.spoil(w) // The second marker may still be under way.
+		s.spoil(w) // The second marker may still be in flight.
 	}
 	return cancelling(w)
 }
 
-// cancelBusy ends a watch that may still have events under way. How many of them arrive is open. The reference
+// cancelBusy cancels a watch that may have events in flight. Any number of them may arrive. etcd
 // gives the rest to the next watch with the same id, so only ids that the server chose are cancelled here.
 func (s *script) cancelBusy() operation {
 	for _, w := range s.watchers {
@@ -102,7 +102,7 @@ func cancelling(w *watcher) operation {
 	}}
 }
 
-// cancelNone cancels a watch that is not there, or sends a request that is none. Nothing may answer either.
+// cancelNone cancels a nonexistent watch, or sends an empty request. Neither may get a response.
 func (s *script) cancelNone() operation {
 	on, id, empty := s.rng.Intn(streams), spareID+1, s.chance(300)
 	r := &pb.WatchCancelRequest{WatchId: id}
@@ -114,8 +114,8 @@ func (s *script) cancelNone() operation {
 	}}
 }
 
-// progress asks a stream how far it is, when all events have arrived. Only a stream none of whose watches begins
-// in the future has to answer. A watch that is created after it shows that no answer will come.
+// progress requests a progress notification after all events have arrived. A stream need not respond if one of its watches
+// starts in the future. Creating a watch afterwards detects that no response will come.
 func (s *script) progress() operation {
 	on := s.rng.Intn(streams)
 	return operation{kind: "watch", request: &pb.WatchProgressRequest{}, call: func(ctx context.Context, s *side) (proto.Message, error) {
@@ -147,10 +147,10 @@ func (s *script) progress() operation {
 	}}
 }
 
-// After so many operations the events are compared, if no operation asked for it before.
+// Events are compared after at most this many operations.
 const batch = 60
 
-// reopen gives both sides a new watch stream, without watches but for the marker's.
+// reopen gives both sides a new watch stream that has only the marker's watch.
 func (d *differ) reopen(at int) {
 	pair := d.both(func(ctx context.Context, s *side) (proto.Message, error) {
 		if old := s.streams[at]; old != nil {
@@ -183,8 +183,8 @@ func (d *differ) mark() int64 {
 	return d.script.now
 }
 
-// settleEvents waits until both sides have told every watch all up to a marker, and compares it. That a second marker
-// has arrived shows it: which watch is told first of one revision is open.
+// settleEvents waits until every watch has received all events up to a marker, and compares them. This takes a second
+// marker, because watches receive one revision's events in unspecified order.
 func (d *differ) settleEvents() {
 	upTo := d.mark()
 	target := d.mark()
@@ -248,8 +248,8 @@ func (s *side) endCompacted(ctx context.Context, watchers []*watcher) error {
 	return nil
 }
 
-// checkHeaders looks at what the headers of new events said in the whole run. It is the revision of the events; only
-// a watch that fell behind may be told a later one, which a busy machine makes happen now and then.
+// checkHeaders checks the header revisions of all new events in the run. They must equal the events' revision. Only
+// a lagging watch may get a later one, which happens occasionally on a busy machine.
 func (d *differ) checkHeaders() {
 	for i := range streams {
 		d.reopen(i)

@@ -53,7 +53,7 @@ func authAdmin(t *test) {
 	t.refused("a deleted user", err, rpctypes.ErrUserNotFound)
 }
 
-// authOn turns authentication on, tries what a user may do, and turns it off again.
+// authOn enables authentication, tests a user's permissions, and disables it again.
 func authOn(t *test) {
 	ok := func(_ any, err error) { t.ok(err) }
 	forget := func(ctx context.Context) {
@@ -89,7 +89,7 @@ func authOn(t *test) {
 	t.refused("a request without a user", err, rpctypes.ErrUserEmpty)
 	_, err = clientv3.New(clientv3.Config{Endpoints: t.endpoints, Username: "alice", Password: "wrong", DialTimeout: 5 * time.Second, Logger: zap.NewNop()})
 	t.refused("a wrong password", err, rpctypes.ErrAuthFailed)
-	// A member that has not heard of a token yet refuses a watch, and the client does not try that again: so alice
+	// A member that does not know a token yet refuses a watch, and the client does not retry. So alice
 	// talks to one member only.
 	alice := t.connect(as("alice", "hers"), func(c *clientv3.Config) { c.Endpoints = t.endpoints[:1] })
 	answer, err := alice.Get(t.ctx, t.prefix, clientv3.WithPrefix())
@@ -113,7 +113,7 @@ func authOn(t *test) {
 	_, err = root.Put(t.ctx, t.prefix+"a", "3")
 	t.ok(err)
 	t.hear(events, "PUT a=3")
-	// A change of roles makes old tokens old; the client gets a new one by itself.
+	// A role change invalidates existing tokens. The client fetches a new one automatically.
 	ok(root.RoleGrantPermission(t.ctx, "reader", t.prefix, clientv3.GetPrefixRangeEnd(t.prefix), clientv3.PermissionType(clientv3.PermReadWrite)))
 	_, err = alice.Put(t.ctx, t.prefix+"a", "4")
 	t.ok(err)

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// No check may take longer. What is left of it belongs to cleaning up.
+	// The time limit of a check, and the part of it that is reserved for cleanup.
 	longest  = 30 * time.Second
 	cleaning = 7 * time.Second
 )
@@ -25,13 +25,13 @@ type check struct {
 	run  func(*test)
 }
 
-// test is what a check works with: a client, a deadline and a prefix that nobody else writes to.
+// test holds a check's client, deadline and private key prefix.
 type test struct {
 	ctx       context.Context
 	client    *clientv3.Client
 	endpoints []string
 	prefix    string
-	newest    int64 // the newest revision that an answer has told
+	newest    int64 // the latest revision in any response
 	cleanups  []func(context.Context)
 }
 
@@ -43,7 +43,7 @@ const (
 	leftOut
 )
 
-// verdict is what ends a check early.
+// verdict is the panic value that ends a check early.
 type verdict struct {
 	outcome outcome
 	why     string
@@ -101,12 +101,12 @@ func (t *test) end() {
 	}
 }
 
-// fail ends the check. Only the check's own goroutine may call it, or what calls it.
+// fail ends the check. It must be called from the check's own goroutine.
 func (t *test) fail(format string, args ...any) {
 	panic(verdict{failed, fmt.Sprintf(format, args...) + " " + place()})
 }
 
-// leaveOut ends a check that cannot be made against this server as it was started.
+// leaveOut skips a check that the server's configuration does not support.
 func (t *test) leaveOut(why string) { panic(verdict{leftOut, why}) }
 
 func (t *test) ok(err error) {
@@ -152,7 +152,7 @@ func shown(value any) string {
 	return text
 }
 
-// place names the line at which the check's own function is.
+// place returns the current line in the check's function.
 func place() string {
 	callers := make([]uintptr, 30)
 	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers)])

@@ -38,7 +38,7 @@ func memberList(t *test) {
 	if !ids[list.Header.MemberId] {
 		t.fail("member %x answered, which is not in the list", list.Header.MemberId)
 	}
-	// A client that asks where the members are has to reach them there.
+	// The members must be reachable at their advertised addresses.
 	t.ok(t.client.Sync(t.ctx))
 	for range 2 * len(list.Members) {
 		t.get("a")
@@ -70,7 +70,7 @@ func clusterStatus(t *test) {
 	t.same("whether there is a leader", leaders[0], false)
 }
 
-// hashKV compares the members. A revision that was compacted to is left out: its hash depends on when it was asked for.
+// hashKV compares the members' hashes. It skips the compaction revision, whose hash depends on timing.
 func hashKV(t *test) {
 	hashes := map[uint32]bool{}
 	for round := range 2 {
@@ -115,7 +115,7 @@ func defragment(t *test) {
 	t.same("the value", string(t.get("a").Kvs[0].Value), "1")
 }
 
-// snapshot reads one to its end, where the checksum of the rest stands.
+// snapshot reads a whole snapshot, which ends with its checksum.
 func snapshot(t *test) {
 	t.put("a", "1")
 	s, err := t.client.SnapshotWithVersion(t.ctx)
@@ -129,7 +129,7 @@ func snapshot(t *test) {
 	t.same("whether there is a version", s.Version != "", true)
 }
 
-// memberChanges adds a learner that never comes, changes its address and removes it.
+// memberChanges adds a learner that never starts, changes its address and removes it.
 func memberChanges(t *test) {
 	before, err := t.client.MemberList(t.ctx)
 	t.ok(err)
@@ -137,7 +137,7 @@ func memberChanges(t *test) {
 	if err == nil {
 		t.fail("a member without a proper address was added")
 	}
-	// Members that have just found each other are not trusted for the first seconds.
+	// Membership changes are refused for the first seconds after the members connect.
 	var added *clientv3.MemberAddResponse
 	t.within(longest/3, "that a learner is accepted", func() bool {
 		added, err = t.client.MemberAddAsLearner(t.ctx, []string{"http://127.0.0.1:1"})

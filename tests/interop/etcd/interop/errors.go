@@ -21,7 +21,7 @@ var errorChecks = []check{
 	{"metadata", requestMetadata},
 }
 
-// errorTexts makes mistakes below the client, which would replace the server's code by the one that it knows.
+// errorTexts sends invalid requests over raw gRPC, because the client would replace the server's error codes.
 func errorTexts(t *test) {
 	conn := t.client.ActiveConnection()
 	kv, lease, cluster, auth := pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewClusterClient(conn), pb.NewAuthClient(conn)
@@ -71,7 +71,7 @@ func errorTexts(t *test) {
 	wrong("to log in while authentication is off", err, rpctypes.ErrGRPCAuthNotEnabled)
 }
 
-// deadline has requests end early; what the client does not wait for must not disturb what follows.
+// deadline cancels requests early. Abandoned requests must not affect later ones.
 func deadline(t *test) {
 	ctx, cancel := context.WithTimeout(t.ctx, time.Nanosecond)
 	defer cancel()
@@ -87,7 +87,7 @@ func deadline(t *test) {
 	t.same("the value", string(t.get("a").Kvs[0].Value), "1")
 }
 
-// requestMetadata sends what clients send beside a request.
+// requestMetadata sends the gRPC metadata that clients attach to requests.
 func requestMetadata(t *test) {
 	kv := pb.NewKVClient(t.client.ActiveConnection())
 	request := &pb.RangeRequest{Key: []byte(t.prefix)}

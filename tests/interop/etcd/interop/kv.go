@@ -99,7 +99,7 @@ func putOptions(t *test) {
 	t.ok(err)
 }
 
-// getSorted asks for three keys of which every order is another one.
+// getSorted reads three keys whose order differs for every sort target.
 func getSorted(t *test) {
 	t.put("b", "3")
 	t.put("a", "2")
@@ -223,7 +223,7 @@ func largeValues(t *test) {
 	t.delete("", clientv3.WithPrefix())
 }
 
-// paging lists 2,000 keys as Kubernetes does: all pages are of the revision of the first one.
+// paging lists 2,000 keys as Kubernetes does: all pages use the first page's revision.
 func paging(t *test) {
 	const all, page = 2000, 300
 	for from := 0; from < all; from += 100 {
@@ -251,7 +251,7 @@ func paging(t *test) {
 			break
 		}
 		key = string(answer.Kvs[len(answer.Kvs)-1].Key) + "\x00"
-		// What changes meanwhile belongs to no page.
+		// Concurrent changes must not appear in any page.
 		t.delete(fmt.Sprintf("%04d", seen+1))
 		t.put(fmt.Sprintf("%04dx", seen+1), "new")
 	}

@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
-// layerChecks are of packages that put something on top of the client.
+// layerChecks test the packages that wrap the client.
 var layerChecks = []check{
 	{"namespace", inNamespace},
 	{"mirror", mirrored},
@@ -47,7 +47,7 @@ func inNamespace(t *test) {
 	t.same("the lease's key", string(left.Keys[0]), "b")
 }
 
-// mirrored copies 1,500 keys and what happens to them later. The syncer asks for 1,000 at a time.
+// mirrored copies 1,500 keys and their later changes. The syncer requests 1,000 at a time.
 func mirrored(t *test) {
 	for from := 0; from < 1500; from += 100 {
 		var puts []clientv3.Op
@@ -71,7 +71,7 @@ func mirrored(t *test) {
 	t.hear(updates, "PUT 0000=2", "DELETE 0001")
 }
 
-// leased has two clients that keep keys to themselves until the other one writes.
+// leased has two clients that each cache keys until the other writes them.
 func leased(t *test) {
 	open := func() clientv3.KV {
 		kv, end, err := leasing.NewKV(t.connect(), t.prefix+"leases/")

@@ -90,7 +90,7 @@ func leaseKeepAlive(t *test) {
 	_, err = t.client.Revoke(t.ctx, id)
 	t.ok(err)
 	for range kept {
-		// The client ends this when the server says that the lease is gone.
+		// The client closes the channel when the server reports that the lease is gone.
 	}
 }
 
@@ -138,7 +138,7 @@ func leaseList(t *test) {
 		return slices.Contains(all.Leases, clientv3.LeaseStatus{ID: id})
 	}
 	for _, id := range ids {
-		// Another member may answer, and a little late.
+		// A lagging member may respond.
 		t.within(longest/3, "that a lease is listed", func() bool { return listed(id) })
 	}
 	_, err := t.client.Revoke(t.ctx, ids[0])

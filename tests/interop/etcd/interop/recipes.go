@@ -133,8 +133,8 @@ func election(t *test) {
 	leader("one again")
 }
 
-// stm moves money between accounts at the same time; none may appear or be lost. All goes to one member: the
-// package reads what the others may not have yet.
+// stm transfers money between accounts concurrently; the total must not change. It uses one member, because the
+// package reads revisions that other members may not have yet.
 func stm(t *test) {
 	client := t.connect(func(c *clientv3.Config) { c.Endpoints = t.endpoints[:1] })
 	const accounts, each = 5, 100

@@ -12,7 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// serviceChecks are of the services that lock and elect on the server's side, for clients without such recipes.
+// serviceChecks test the server-side lock and election services, which clients without such recipes use.
 var serviceChecks = []check{
 	{"lock-service", lockService},
 	{"election-service", electionService},
@@ -145,7 +145,7 @@ func text(message []byte, path ...protowire.Number) string {
 	return string(message)
 }
 
-// asBytes lets requests and answers pass as they are.
+// asBytes is a codec that passes messages through unchanged.
 type asBytes struct{}
 
 func (asBytes) Name() string { return "proto" }

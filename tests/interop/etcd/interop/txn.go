@@ -54,7 +54,7 @@ func txnCompares(t *test) {
 	a, none := t.prefix+"a", t.prefix+"none"
 	for _, c := range []struct {
 		what clientv3.Cmp
-		// What the key holds, something smaller and something larger.
+		// The key's actual value, a smaller one and a larger one.
 		value, less, more any
 	}{
 		{clientv3.Value(a), "5", "4", "50"},

@@ -26,8 +26,8 @@ var watchChecks = []check{
 	{"watch-progress-notify", watchProgressNotify},
 }
 
-// watch begins a watch behind all that was written, unless it is told otherwise, and returns when the server has
-// confirmed it. Without a revision it would begin where the member is that answers, which may be behind.
+// watch starts a watch, by default after the last write, and returns when the server has confirmed it.
+// Without a revision the watch would start at the responding member's revision, which may lag.
 func (t *test) watch(key string, options ...clientv3.OpOption) clientv3.WatchChan {
 	if t.newest > 0 {
 		options = append([]clientv3.OpOption{clientv3.WithRev(t.newest + 1)}, options...)
@@ -122,7 +122,7 @@ func watchPast(t *test) {
 	t.hear(old, "PUT a=2", "DELETE a")
 	t.put("a", "3")
 	t.hear(old, "PUT a=3")
-	// More revisions than one message about the past holds.
+	// Write more revisions than fit in one catch-up message.
 	const writers, each = 30, 50
 	errs := make(chan error, writers)
 	for range writers {
@@ -258,7 +258,7 @@ func watchCancel(t *test) {
 
 func watchProgress(t *test) {
 	last := t.put("a", "1").Header.Revision
-	// A server says nothing while one of the stream's watches has still to catch up, or begins in the future.
+	// A server does not respond while one of the stream's watches is catching up or starts in the future.
 	events := t.watch("b", clientv3.WithRev(0))
 	for {
 		t.ok(t.client.RequestProgress(clientv3.WithRequireLeader(t.ctx)))
@@ -274,7 +274,7 @@ func watchProgress(t *test) {
 	}
 }
 
-// watchProgressNotify needs to know how often the server was told to report.
+// watchProgressNotify needs to know the server's notification interval.
 func watchProgressNotify(t *test) {
 	if *notifyInterval == 0 {
 		t.leaveOut("say --notify-interval, as the server has it in --watch-progress-notify-interval")

@@ -1,4 +1,4 @@
-// Rights tries every call of etcd's services on behalf of every kind of user on two servers, and compares who is refused.
+// Rights makes every etcd call as every kind of user on two servers, and compares which calls are refused.
 package main
 
 import (
@@ -26,16 +26,16 @@ LEFT and RIGHT are HOST:PORT of two fresh servers that speak etcd's protocol, on
 calls is that of etcd's own descriptors. Exits with 1 if one server lets somebody do what the other refuses.
 `
 
-// Their passwords are their names. A user "" says nothing of itself.
+// Each password equals the user's name. The user "" sends no credentials.
 var users = []string{"root", "reader", "writer", "both", "idle", ""}
 
-// What the keys of requests are: users with a role have rights from "a" on, up to "b".
+// The key in all requests. Users with a role have permissions on the range from "a" to "b".
 const key = "a1"
 
-// They would end what is tried; or everybody may, whoever that is.
+// These calls would end the test, or need no permission.
 var leftOut = map[string]bool{"AuthEnable": true, "AuthDisable": true, "Authenticate": true}
 
-// An empty transaction does nothing, and etcd lets everybody do that.
+// etcd allows an empty transaction without credentials.
 var known = map[string]bool{"etcdserverpb.KV.Txn by ": true}
 
 type side struct {
@@ -67,7 +67,7 @@ func main() {
 			if leftOut[string(method.Name())] {
 				continue
 			}
-			// Whoever may most comes last: it may change what others are refused.
+			// The most privileged user goes last, because its call may change the state.
 			for at := len(users) - 1; at >= 0; at-- {
 				left, right := sides[0].try(method, users[at]), sides[1].try(method, users[at])
 				tried++
@@ -84,7 +84,7 @@ func main() {
 	}
 }
 
-// prepare makes users and roles, turns authentication on and fetches everybody's token.
+// prepare creates users and roles, enables authentication and fetches each user's token.
 func prepare(address string) (*side, error) {
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -132,7 +132,7 @@ func prepare(address string) (*side, error) {
 	return s, nil
 }
 
-// request fills in what a call is about: a key on which some have rights.
+// request builds a call's message, with a key that some of the users may access.
 func request(method protoreflect.MethodDescriptor) *dynamicpb.Message {
 	message := dynamicpb.NewMessage(method.Input())
 	fields := method.Input().Fields()
@@ -151,7 +151,7 @@ func request(method protoreflect.MethodDescriptor) *dynamicpb.Message {
 	return message
 }
 
-// try says whether this user may: what else is wrong with the call does not matter.
+// try reports whether the user may make the call. Other errors are ignored.
 func (s *side) try(method protoreflect.MethodDescriptor, user string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()

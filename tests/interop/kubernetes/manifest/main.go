@@ -2,8 +2,8 @@
 //
 //	go run ./manifest FILE
 //
-// A field that the API does not know, or of another type, is an error. So is what the API's server refuses, or what would never
-// come together: a selector that selects nothing, a port, volume or service that nobody has.
+// Unknown or mistyped fields are errors. So are values that the API server rejects, and dangling references:
+// a selector that matches nothing, or an undefined port, volume or service.
 package main
 
 import (
@@ -53,7 +53,7 @@ func read(file string) (objects []any, err error) {
 			return nil, err
 		}
 		if kind.Kind == "" {
-			continue // Comments alone.
+			continue // The document has only comments.
 		}
 		name := kind.APIVersion + "/" + kind.Kind
 		create, known := kinds[name]
@@ -68,7 +68,7 @@ func read(file string) (objects []any, err error) {
 	}
 }
 
-// check says what does not fit together.
+// check reports inconsistencies between the objects.
 func check(objects []any) (wrong []string) {
 	say := func(format string, parts ...any) { wrong = append(wrong, fmt.Sprintf(format, parts...)) }
 	var set *apps.StatefulSet

@@ -22,7 +22,7 @@ type follower struct {
 	wrong    []string
 }
 
-// follow starts an informer for each kind and server. An object's number never falls.
+// follow starts an informer for each kind and server. An object's number must never decrease.
 func follow(ctx context.Context, servers []server, resources []resource) (all []*follower) {
 	for _, s := range servers {
 		factory := dynamicinformer.NewDynamicSharedInformerFactory(s.objects, 0)
@@ -54,7 +54,7 @@ func (f *follower) state() map[string]int64 {
 	return state
 }
 
-// judge compares what both servers list, and what the informers have, with what the workers left.
+// judge compares both servers' lists and the informers' caches with the workers' final state.
 func judge(ctx context.Context, servers []server, resources []resource, done []*worker, followers []*follower) (wrong []string) {
 	left := make([]map[string]int64, len(resources))
 	for n := range resources {

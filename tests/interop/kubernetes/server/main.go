@@ -1,5 +1,5 @@
-// A whole API server, unmodified, on running servers that speak etcd's protocol: two of it share one store, custom resources come,
-// change and go for minutes, and client-go's informers follow through both.
+// Runs two unmodified API servers on one etcd-compatible cluster. Custom resources are created, updated and deleted
+// for several minutes, while client-go's informers follow through both servers.
 package main
 
 import (
@@ -31,7 +31,7 @@ var (
 	harm      = flag.String("harm", "", "a shell command that harms the servers; it is run three times meanwhile")
 )
 
-// logger is what the API server's own fixtures want of a test.
+// logger implements the interface that the API server's test fixtures need.
 type logger struct{}
 
 func (logger) Errorf(format string, args ...any) { log.Printf(format, args...) }
@@ -122,7 +122,7 @@ func main() {
 	fmt.Println("ok")
 }
 
-// churnKinds defines kinds, makes objects of them, and takes them away again with all their objects.
+// churnKinds defines kinds, creates objects of them, and deletes the kinds with all their objects.
 func churnKinds(servers []server, until time.Time) (count int) {
 	for ; time.Now().Before(until); count++ {
 		s := servers[count%2]

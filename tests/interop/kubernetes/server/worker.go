@@ -25,7 +25,7 @@ func (r resource) of(s server) dynamic.ResourceInterface {
 	return s.objects.Resource(r.at).Namespace(namespace)
 }
 
-// object carries the number of the write that made it so.
+// object builds an object that carries the number of its write.
 func (r resource) object(name string, number int64) *unstructured.Unstructured {
 	return &unstructured.Unstructured{Object: map[string]any{
 		"apiVersion": r.at.GroupVersion().String(),
@@ -45,12 +45,12 @@ type name struct {
 	name     string
 }
 
-// worker owns some objects: nobody else changes them.
+// worker is the only writer of its objects.
 type worker struct {
 	own       int
 	servers   []server
 	resources []resource
-	// What each object was left at; 0: it is not there. And the numbers that writes without an answer may have given it since.
+	// Each object's last confirmed number (0 if absent), and the numbers of later writes that got no response.
 	left   map[name]int64
 	unsure map[name][]int64
 
@@ -119,7 +119,7 @@ func (w *worker) update(ctx context.Context, through dynamic.ResourceInterface, 
 	return err
 }
 
-// look finds out what became of a write that had no answer. False: nobody can say just now.
+// look determines the outcome of a write that got no response. It returns false if the read fails too.
 func (w *worker) look(ctx context.Context, through dynamic.ResourceInterface, at name) bool {
 	found := int64(0)
 	o, err := through.Get(ctx, at.name, metav1.GetOptions{})
