@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_a_service_may_register_it() {
+    fn a_service_identity_may_register_its_service() {
         for (name, is_one) in
             [("web-1", true), ("Web", false), ("-a", false), ("a_", false), ("a", true), ("", false)]
         {

@@ -183,7 +183,7 @@ mod tests {
     /// Regression: answering thousands of queries takes several turns. A query woken in between was evaluated against the old
     /// state, saw no change, and slept until its timeout.
     #[test]
-    fn a_change_behind_the_state_at_hand_is_held_against_the_next_one() {
+    fn a_change_after_the_current_state_is_evaluated_on_the_next_one() {
         let request = http1::Request {
             method: "GET",
             target: "/v1/kv/a?index=5",

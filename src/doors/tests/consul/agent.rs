@@ -152,7 +152,7 @@ fn a_service_is_told_anew_when_it_has_changed() {
 }
 
 #[test]
-fn what_is_no_check_is_refused_with_the_reason() {
+fn an_invalid_check_is_refused_with_the_reason() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     for (body, status, why) in [

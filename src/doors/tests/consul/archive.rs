@@ -114,7 +114,7 @@ fn a_broken_archive_changes_nothing() {
 
 /// Regression: a string in place of a registration crashed the node.
 #[test]
-fn what_is_no_record_of_its_kind_is_left_out() {
+fn malformed_snapshot_records_are_skipped() {
     let mut importer = Importer::new(vec!["node-1".into()], false, true);
     for bytes in [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"] {
         let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
@@ -125,7 +125,7 @@ fn what_is_no_record_of_its_kind_is_left_out() {
 
 /// Regression: a long record was parsed from its start whenever a part arrived.
 #[test]
-fn a_long_record_costs_what_it_weighs() {
+fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
     let mut text = Vec::new();
     tar::put_head(&mut text, "state.bin", state.len() as u64);

@@ -22,7 +22,7 @@ fn status(said: &str) -> Vec<&str> {
 }
 
 #[test]
-fn what_has_no_clear_end_ends_the_connection() {
+fn ambiguous_framing_closes_the_connection() {
     let mut world = world();
     let put = |headers: &str| format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
     for (bytes, code) in [

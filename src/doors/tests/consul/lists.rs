@@ -72,7 +72,7 @@ fn a_long_list_shows_one_moment_and_waits_for_its_reader() {
 }
 
 #[test]
-fn a_list_is_packed_in_parts_for_whoever_takes_that() {
+fn a_long_list_is_compressed_if_the_client_accepts_gzip() {
     let mut world = world();
     fill(&mut world, 1_000);
     let conn = connect(&mut world, 1);

@@ -128,7 +128,7 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
 }
 
 #[test]
-fn a_query_waits_for_its_own_news_and_for_no_other() {
+fn a_blocking_query_wakes_only_on_relevant_changes() {
     let mut world = world();
     let [writer, first, second, missing] = [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
     ask(&mut world, writer, "PUT /v1/kv/a/1", "x");
@@ -153,7 +153,7 @@ fn a_query_waits_for_its_own_news_and_for_no_other() {
 }
 
 #[test]
-fn whoever_waits_for_an_empty_folder_hears_of_those_beside_it() {
+fn a_query_on_an_empty_folder_wakes_on_changes_in_sibling_folders() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
     ask(&mut world, writer, "PUT /v1/kv/config/app/a", "1");
@@ -168,7 +168,7 @@ fn whoever_waits_for_an_empty_folder_hears_of_those_beside_it() {
 }
 
 #[test]
-fn whoever_waits_for_a_key_hears_that_it_is_gone() {
+fn a_blocking_query_wakes_when_its_record_is_deleted() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
     for path in ["kv/a", "session/info/"] {

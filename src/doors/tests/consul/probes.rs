@@ -65,7 +65,7 @@ fn a_check_is_probed_every_interval_and_its_findings_are_written() {
 
 /// Regression: the client's status stayed for a minute, because the server had already written the same result once.
 #[test]
-fn what_a_client_says_of_a_probed_check_holds_until_the_next_finding() {
+fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = r#"{"Node":"m","Address":"10.0.0.9","Check":{"CheckID":"c","Name":"c","Status":"passing",

@@ -109,7 +109,7 @@ fn lists_begin_with_what_is_near() {
 }
 
 #[test]
-fn events_are_for_those_that_they_name_and_wake_whoever_waits() {
+fn events_match_their_filters_and_wake_blocking_queries() {
     let mut world = world();
     let [conn, waiter] = [1, 2].map(|slot| connect(&mut world, slot));
     let (_, nothing, index) = ask(&mut world, conn, "GET /v1/event/list", "");

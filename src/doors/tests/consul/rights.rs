@@ -217,7 +217,7 @@ fn every_request_needs_the_right_of_its_line_and_no_other() {
 }
 
 #[test]
-fn who_waits_is_judged_again_when_there_is_news() {
+fn a_blocking_query_is_authorized_again_when_it_wakes() {
     let mut stage = Stage::new("key_prefix \"\" { policy = \"read\" }");
     let [tried, root] = [(2, TRIED), (3, "root")].map(|(slot, token)| {
         let conn = connect(&mut stage.world, slot);
@@ -240,7 +240,7 @@ fn who_waits_is_judged_again_when_there_is_news() {
 }
 
 #[test]
-fn rows_that_are_left_out_are_told_to_whoever_has_a_token() {
+fn hidden_rows_are_reported_to_callers_with_a_token() {
     let mut stage = Stage::new("key \"app/a\" { policy = \"read\" }");
     stage.ask("root", "PUT /v1/kv/app/b", "");
     let mut get = |token: &str| {

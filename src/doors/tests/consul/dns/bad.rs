@@ -63,7 +63,7 @@ fn names_end_and_have_their_bounds() {
 }
 
 #[test]
-fn what_stands_behind_the_question_is_one_record_of_the_asker() {
+fn a_query_has_at_most_one_valid_edns_record() {
     assert!(read(&message([1, 0, 0, 1], &[NAME, A_IN, OPT])).is_ok());
     is_refused(&message([1, 0, 0, 2], &[NAME, A_IN, OPT, OPT]), Rcode::FORMERR);
     is_refused(&message([1, 0, 0, 1], &[NAME, A_IN]), Rcode::FORMERR);
@@ -103,7 +103,7 @@ fn zones_are_not_handed_out_and_nothing_is_changed() {
 }
 
 #[test]
-fn no_answer_is_longer_than_its_asker_or_anybody_takes() {
+fn responses_respect_all_size_limits() {
     let meta = vec![("k".into(), "v".repeat(250)); 9];
     let all: Vec<Instance> = (0..5000)
         .map(|n| host(&format!("n{n}"), &format!("10.1.{}.{}", n / 250, n % 250)))

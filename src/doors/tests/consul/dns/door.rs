@@ -130,7 +130,7 @@ fn prepared_queries_are_executed_by_name() {
 }
 
 #[test]
-fn names_tell_no_more_than_anybody_may_read() {
+fn lookups_use_the_anonymous_token() {
     use quorate_realms::catalog::rights::{ANONYMOUS, By};
     let mut world = world();
     register(&mut world);
@@ -161,7 +161,7 @@ fn names_tell_no_more_than_anybody_may_read() {
 }
 
 #[test]
-fn what_has_changed_is_told_soon() {
+fn cached_lookups_reflect_changes_soon() {
     let mut world = world();
     register(&mut world);
     let count = |world: &mut World| {
