@@ -1,14 +1,14 @@
-//! The core realm: what keeps a command from being executed twice, for all other realms.
+//! The core realm, which prevents the commands of all other realms from being executed twice.
 //!
-//! - *Origins*: every edge lane numbers its commands without a gap. One counter per lane drops what comes again
-//!   (a batch forwarded twice over a change of leaders) and what comes too early (something before it got lost:
-//!   the edge sends all of it again). A new boot of a node ends the one before it. Which is new the log says, not a
-//!   number: boots are counted from a clock, and that of a new disk may be behind.
-//! - *Sessions* of native clients: the results of the last W requests, W being how many a client may have
-//!   outstanding. A request that comes again gets its stored result.
+//! - *Origins*: every edge lane numbers its commands consecutively. A counter per lane drops duplicates, which occur when
+//!   commands are forwarded again after a leader change. It also drops commands that follow a gap, and the edge resends them. A
+//!   node's new boot fences off the previous one. The order in the log decides which boot is newer, because boot counts start
+//!   from the wall clock and may be lower on a new disk.
+//! - *Sessions* of native clients store the results of the last W requests, where W is the most that the client may have pending.
+//!   A retried request receives its stored result.
 //!
-//! Counters and results are kept in memory and mirrored into the table before anybody looks at it: a batch
-//! touches the same few of them many times over.
+//! A batch updates the same few counters and results many times. They are therefore kept in memory, and copied into the table
+//! before a digest or snapshot.
 
 use std::ops::Bound;
 
@@ -21,39 +21,39 @@ use quorate_state::{Command, Table, Timers};
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
 
-/// Kinds of commands. Clients may express `OPEN` and `CLOSE` only.
+/// Command kinds. Clients can submit only `OPEN` and `CLOSE`.
 pub const CONFIG: u8 = 1;
 pub const SNAPSHOT: u8 = 2;
 /// Payload: `Open`. Reply body: session u64, window u16, zero u16, ttl_ms u32 as granted.
 pub const OPEN: u8 = 4;
 /// Payload: session u64.
 pub const CLOSE: u8 = 5;
-/// As `CLOSE`, but by the leader's clock.
+/// Like `CLOSE`, but proposed by the leader when the session times out.
 pub const EXPIRE: u8 = 6;
-/// Payload: u16. All members know this feature level: from the next command on it is in force.
+/// Raises the feature level, from the next command on, once all members support it. Payload: level u16.
 pub const RAISE: u8 = 7;
 
-/// Where a node takes clients of the etcd door, from feature level 2 on. Payload: `Announced`.
+/// Publishes a node's URLs for etcd clients. Needs feature level 2. Payload: `Announced`.
 pub const ANNOUNCE: u8 = 8;
 
-/// A query of this byte alone: all that was announced.
+/// A one-byte query that returns all announcements.
 pub const ANNOUNCED: u8 = b'a';
 
 /// Requests that a session may have outstanding.
 pub const WINDOW_MAX: u16 = 1024;
 /// A longer result is not stored.
 pub const RESULT_MAX: usize = 16 * 1024;
-/// Bytes of all stored results together; beyond it, results are not stored.
+/// The limit on the total size of stored results. Further results are not stored.
 pub const RESULTS_MAX: usize = 64 << 20;
 pub const SESSIONS_MAX: usize = 100_000;
-/// Shorter would expire sessions over a change of leaders.
+/// A shorter TTL would expire sessions during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
-/// Sessions whose results wait to be mirrored, at the end of a batch. Mirroring all of them takes 0.1 ms.
+/// If more sessions than this have changed, `end_batch` copies them into the table. That takes about 0.1 ms.
 const DIRTY_MAX: usize = 256;
-/// Lives of a node that are remembered. What one of them has sent comes before what the next sends, or never.
+/// The number of boots remembered per node. A boot's commands are applied before those of the next boot, or never.
 const LIVES_MAX: usize = 64;
-/// Stands for the length of a result that was not stored.
+/// The encoded length of a result that was not stored.
 const LOST: u32 = u32::MAX;
 
 mod tag {
@@ -70,15 +70,15 @@ mod tag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     Fresh,
-    /// Applied before: its outcome went out then.
+    /// The command was already applied, and its outcome was delivered then.
     Repeated,
-    /// One before it is missing.
+    /// An earlier command of the same origin is missing.
     Early,
-    /// From a boot of its node that is over.
+    /// The command comes from an earlier boot of its node.
     Fenced,
 }
 
-/// What a session knows of a request.
+/// The result of looking up a request in its session.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Request<'a> {
     New,
@@ -86,7 +86,7 @@ pub enum Request<'a> {
     Refused(Status),
 }
 
-/// Commands that were dropped, for the metrics; each node counts its own.
+/// Metrics of dropped commands. They are not replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops {
     pub repeated: u64,
@@ -97,14 +97,20 @@ pub struct Drops {
 }
 
 pub struct Core {
-    /// `o` origin u64 BE: counter u64. `f` node u8: its boots, u64 each, the present one last. `s` session u64 BE: see
-    /// `Session::encode`. `n`: next session u64. `c`: the configuration's payload. `l`: the feature level u16, from the
-    /// second on.
+    /// The records, by the first byte of their key:
+    ///
+    /// - `o` origin u64 BE: its counter, u64.
+    /// - `f` node u8: its boot counts, u64 each, the current one last.
+    /// - `s` session u64 BE: see `Session::encode`.
+    /// - `n`: the next session id, u64.
+    /// - `c`: the payload of the last configuration.
+    /// - `l`: the feature level, u16. Absent at level 1.
+    /// - `a` node u8: its announcement.
     tables: [Table; 1],
     /// The feature level in force.
     level: u16,
     origins: Vec<(Origin, u64)>,
-    /// Where the last command's origin stands: the next one's is most likely the same.
+    /// The position in `origins` of the last command's origin. The next command usually has the same one.
     latest: usize,
     origins_dirty: bool,
     sessions: ById<Session>,
@@ -128,17 +134,17 @@ struct Session {
 
 #[derive(Clone, Default)]
 struct Slot {
-    /// 0: empty.
+    /// 0 if the slot is empty.
     request: u64,
     result: Vec<u8>,
     lost: bool,
 }
 
-/// What a node says of itself to etcd's clients: `node u8 | length u16 | text`.
+/// A node's details for etcd clients, encoded as `node u8 | length u16 | text`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Announced<'a> {
     pub node: NodeId,
-    /// The URLs where it takes clients, with commas between them; on the next line its name, if it has been given one.
+    /// The node's client URLs, separated by commas. An optional second line holds its name.
     pub text: &'a [u8],
 }
 
@@ -159,7 +165,7 @@ impl<'a> Announced<'a> {
         out.extend_from_slice(text);
     }
 
-    /// All that lie end to end.
+    /// Decodes consecutive announcements.
     pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Announced<'a>> {
         std::iter::from_fn(move || {
             let (&[node, a, b], rest) = bytes.split_first_chunk::<3>()?;
@@ -250,7 +256,7 @@ impl Core {
         }
     }
 
-    /// Whether a command with this stamp is the next of its origin. Commands of the leader itself have none.
+    /// Admits a command if it is the next of its origin. The leader's own commands have no origin and are always admitted.
     #[inline]
     pub fn admit(&mut self, origin: Origin, sequence: u64) -> Admission {
         if origin == Origin::default() {
@@ -302,10 +308,10 @@ impl Core {
         known.chunks(8).filter_map(word).map(BootCount).collect()
     }
 
-    /// What this node's earlier boots have counted is not needed any more: nothing of theirs is taken.
+    /// Records a node's new boot. Drops the counters of its earlier boots, whose commands are now rejected.
     fn begin_life(&mut self, node: NodeId, boot: BootCount, mut lives: Vec<BootCount>) {
         if lives.last() == Some(&boot) {
-            return; // Another of its lanes.
+            return; // Another lane of the same boot.
         }
         lives.push(boot);
         lives.drain(..lives.len().saturating_sub(LIVES_MAX));
@@ -322,7 +328,7 @@ impl Core {
         self.latest = 0;
     }
 
-    /// What commands do from here on: each exactly what it did in the release that brought this level.
+    /// The feature level in force. Each command must behave as it did in the release that introduced this level.
     pub fn level(&self) -> u16 {
         self.level
     }
@@ -334,17 +340,17 @@ impl Core {
         }
     }
 
-    /// The newest boot of any node that has written. A new cluster over this state must begin above it.
+    /// The highest boot count of any node that has written. A cluster restored from this state must start above it.
     pub fn newest_life(&self) -> BootCount {
         (0..=u8::MAX).flat_map(|node| self.lives(NodeId(node))).max().unwrap_or_default()
     }
 
-    /// The last sequence applied of an origin; 0 for none.
+    /// The last applied sequence number of an origin, or 0.
     pub fn applied_of(&self, origin: Origin) -> u64 {
         self.origins.iter().find(|(known, _)| *known == origin).map_or(0, |(_, counter)| *counter)
     }
 
-    /// What to do with a request of a session.
+    /// Determines whether a session's request is new, already answered, or must be rejected.
     pub fn request(&mut self, session: u64, request: u64, now: Nanos) -> Request<'_> {
         let Some(known) = self.sessions.get(&session) else {
             return match planted::is(Bug::ServeGoneSession) {
@@ -390,7 +396,7 @@ impl Core {
         }
     }
 
-    /// The batch is through: bounds what `settle` will have to do.
+    /// Called after each batch, to limit the work that is left for `settle`.
     pub fn end_batch(&mut self) {
         if self.dirty.len() > DIRTY_MAX {
             self.mirror_sessions();
@@ -445,7 +451,7 @@ impl Realm for Core {
                 self.tables[0].put(&[tag::CONFIG], payload);
                 Status::Ok
             }
-            SNAPSHOT => Status::Ok, // Its place in the log is all it says.
+            SNAPSHOT => Status::Ok, // The command only marks a position in the log.
             OPEN => match Open::decode(payload) {
                 Some(open) => {
                     self.open(at, open, effects);
@@ -474,7 +480,7 @@ impl Realm for Core {
         Flow::Done
     }
 
-    /// Whether a session (u64) is there: an empty reply, or `SessionGone`. Or what was `ANNOUNCED`.
+    /// Answers `ANNOUNCED`, or checks a session id (u64). The reply to the latter is empty, with status `Ok` or `SessionGone`.
     fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         mark.spend(1, 0);
         if query == [ANNOUNCED] {

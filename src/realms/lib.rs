@@ -1,4 +1,8 @@
-//! The replicated state machines. Each owns its tables; all are fed by one log and frozen at one index.
+//! The replicated state machines, called realms. Each owns its tables. All apply commands from the same log and are saved in the
+//! same snapshot.
+//!
+//! Start with the trait [`Realm`], and then [`Machine`], which holds all realms and routes commands to them. [`register`] is the
+//! smallest example.
 
 pub mod catalog;
 pub mod core;
@@ -16,96 +20,96 @@ use quorate_base::{Index, Nanos};
 pub use quorate_protocol::reply::{self, Status};
 use quorate_state::{Command, Table, Trail};
 
-/// When a command is applied, in the log's own terms.
+/// The log position and time at which a command is applied. It is the same on all replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stamp {
-    /// The batch.
+    /// The index of the command's batch.
     pub index: Index,
-    /// Its leader's wall clock: to be shown, never compared.
+    /// The leader's wall clock. Use it only for display, because it can jump.
     pub wall_ms: u64,
     /// Cluster time: every deadline uses it.
     pub ticks: Nanos,
-    /// The feature level in force: a command does what it did in the release that brought this level, or replicas of two
-    /// releases would differ.
+    /// The feature level in force. A command must behave as it did in the release that introduced this level, or replicas that
+    /// run different releases would diverge.
     pub level: u16,
 }
 
-/// What applying a command gives to the edges. Buffers are the caller's and keep their capacity.
+/// A command's output for the edges. The caller owns the buffers and reuses their capacity.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The reply in the door's own wire form, appended. Nobody may want it: see `is_wanted`.
+    /// The realm appends the reply here, in the door's wire format. It may omit the reply unless `is_wanted`.
     pub reply: Vec<u8>,
-    /// What watchers need to know, appended, in the realm's own encoding. Nothing where nobody watches.
+    /// The realm appends the changes for watchers here, in its own encoding. It may omit them if there are no watchers.
     pub changes: Vec<u8>,
     wanted: bool,
 }
 
 impl Effects {
-    /// For one command, however many turns it takes: nobody changes in between whether its reply is written, since a
-    /// part of a reply may be replicated state.
+    /// Creates the effects of one command. `wanted` stays fixed even if the command takes several turns, because a reply may
+    /// become replicated state.
     pub fn of(wanted: bool) -> Effects {
         Effects { wanted, ..Effects::default() }
     }
 
-    /// The same, with the buffers of the command before.
+    /// Like `of`, but reuses the buffers of the previous command.
     pub fn begin(&mut self, wanted: bool) {
         self.reply.clear();
         self.changes.clear();
         self.wanted = wanted;
     }
 
-    /// False where nobody waits for the reply: it may be left out.
+    /// Whether the realm must write the reply.
     pub fn is_wanted(&self) -> bool {
         self.wanted
     }
 }
 
-/// Whether a command is through.
+/// Whether a command or query has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Flow {
     Done,
-    /// It touches more records than one turn may. Call `apply` again with the same command and effects, in a
-    /// later turn, before any other command. Readers meanwhile see the state before it.
+    /// The command touches more records than one turn allows. Call `apply` again in a later turn, with the same command and
+    /// effects, before any other command. Readers never see its partial result.
     Again,
 }
 
-/// How much of a turn is left for queries, and how far one has come that takes several.
+/// A turn's remaining budget for queries, and the progress of a query that takes several turns.
 #[derive(Debug, Default)]
 pub struct Mark {
-    /// Records that may still be looked at. Whoever copies much has it count as more of them.
+    /// The number of records that may still be visited. Copying `BYTES_PER_VISIT` bytes counts as one more visit.
     pub visits: usize,
-    /// Where the query goes on, in its realm's own terms; `None`: at its beginning.
+    /// Where the query resumes, or `None` if it has not started.
     pub at: Option<Resume>,
 }
 
-/// Where a query goes on.
+/// The progress of an interrupted query. Each realm interprets the fields itself.
 #[derive(Debug, Default)]
 pub struct Resume {
-    /// Where its answer begins.
+    /// The offset at which the answer starts in the output.
     pub start: usize,
-    /// The last key that was looked at.
+    /// The last key visited.
     pub key: Vec<u8>,
-    /// What was found so far, and bytes of it.
+    /// The number and size of the records found so far.
     pub count: u64,
     pub bytes: u64,
-    /// Of a query that has parts, bytes of those that are answered.
+    /// For a query with several parts: the offset of the first unanswered part.
     pub part: usize,
-    /// Where the first part stands that was refused.
+    /// The offset of the first part that was denied.
     pub refused: Option<usize>,
 }
 
 impl Mark {
-    /// Counts records looked at and bytes copied.
+    /// Charges visited records and copied bytes to the budget.
     pub fn spend(&mut self, records: usize, bytes: usize) {
         self.visits = self.visits.saturating_sub(records + bytes / BYTES_PER_VISIT);
     }
 }
 
-/// Bytes that take as long to be copied as a record to be found.
+/// Copying this many bytes takes about as long as finding one record.
 pub const BYTES_PER_VISIT: usize = 2 << 10;
 
-/// Tables that were loaded and do not make sense together.
+/// The tables loaded from a snapshot are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the snapshot's {realm} state is not consistent: {what}; fetch another snapshot from a peer")]
 pub struct Broken {
@@ -113,33 +117,33 @@ pub struct Broken {
     pub what: String,
 }
 
-/// A state machine. Same commands in the same order: same tables, same digest, same replies, on every machine.
+/// A deterministic state machine. The same commands in the same order give the same tables, digest and replies on every node.
 ///
-/// All that is replicated lies in its tables and its trail, so that freezing, loading and digests are the same code for all.
+/// A realm keeps all replicated state in its tables and its trail, so all realms share the code for snapshots and digests.
 pub trait Realm {
-    /// Whether this build can apply commands of this kind. One that it cannot halts the node.
+    /// Whether this build can apply commands of this kind. An unknown kind halts the node.
     fn knows(&self, kind: u8) -> bool;
 
-    /// Applies one command that is in the log for good. A payload that does not parse is a refusal in the
-    /// reply: it must not panic, and must change nothing.
+    /// Applies one committed command. A malformed payload must produce an error reply, without a panic or a change of state.
     fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow;
 
-    /// Answers a command that the leader has put a stub in place of: see `refuse`. It changes no data.
+    /// Writes the "disk full" reply for a command that the leader has replaced with a stub (see the module `refuse`). Changes no
+    /// data.
     fn refuse(&mut self, _command: &Command<'_>, effects: &mut Effects) {
         reply::bare(&mut effects.reply, Status::DiskFull, 0);
     }
 
-    /// Commands with these payloads, of one kind, will be applied next: brings what they touch closer. Changes nothing.
+    /// Prefetches the records that the next commands, all of this kind, will touch. Changes no state.
     fn foresee(&mut self, _kind: u8, _payloads: &[&[u8]]) {}
 
-    /// The same of queries that will be answered next.
+    /// Prefetches the records for the next queries.
     fn foresee_reads(&mut self, _queries: &[&[u8]]) {}
 
-    /// Answers a query from the state as it is, in the door's wire form, or a part of it: see `Flow::Again`. Nothing
-    /// may be applied, and nobody may touch `out`, before it is through.
+    /// Answers a query from the current state, in the door's wire format. Returns `Flow::Again` if the budget in `mark` runs out.
+    /// The caller must not apply commands or modify `out` until the query has finished.
     fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow;
 
-    /// The same, however long it takes.
+    /// Like `read_on`, without a budget.
     fn read(&self, query: &[u8], out: &mut Vec<u8>) {
         let mut mark = Mark { visits: usize::MAX, at: None };
         while self.read_on(query, &mut mark, out) == Flow::Again {
@@ -147,7 +151,7 @@ pub trait Realm {
         }
     }
 
-    /// A command is half carried out, and queries would see that.
+    /// Whether a command is partly applied in a way that queries would see.
     fn is_torn(&self) -> bool {
         false
     }
@@ -157,7 +161,7 @@ pub trait Realm {
 
     fn tables_mut(&mut self) -> &mut [Table];
 
-    /// What its records were before, where it keeps that.
+    /// The previous versions of records, if the realm keeps them.
     fn trail(&self) -> Option<&Trail> {
         None
     }
@@ -166,22 +170,22 @@ pub trait Realm {
         None
     }
 
-    /// Writes what `apply` keeps beside the tables for speed (counters) into them. Costs at most microseconds.
+    /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take only microseconds.
     fn settle(&mut self) {}
 
-    /// The tables were replaced: derive from them all that is not in them.
+    /// Rebuilds all derived state after the tables have been replaced.
     fn rebuild(&mut self) -> Result<(), Broken>;
 
-    /// Leader only, soft: this session or lease was heard from. False: it is unknown or being expired.
+    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if it is unknown or expiring.
     fn touch(&mut self, id: u64, now: Nanos) -> bool;
 
-    /// Leader only: this node begins to lead; every timer starts in full.
+    /// Called when this node becomes the leader. Restarts every timer with its full duration.
     fn lead(&mut self, now: Nanos);
 
-    /// Leader only: commands that are due (kind and payload), at most `limit` of them. Each is proposed once;
-    /// a touch that comes later is too late.
+    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each is returned once, and a later
+    /// touch does not cancel it.
     fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>);
 
-    /// The earliest time at which `due` may have something.
+    /// The earliest time at which `due` may return a command.
     fn next_due(&self) -> Nanos;
 }

@@ -1,4 +1,4 @@
-//! All realms together: what `apply` drives, what a snapshot holds, what replicas compare.
+//! The combination of all realms. The apply stage drives it, snapshots store it, and replicas compare its digest.
 
 use std::sync::Arc;
 
@@ -17,17 +17,17 @@ use super::tree::{self, Tree};
 use super::v2::{self, V2};
 use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, reply};
 
-/// The newest feature level that this build knows. One is added whenever a command, or the state that it leaves, changes.
+/// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE: u16 = 2;
 
-/// The newest level that this build says it knows.
+/// The newest level that this build advertises.
 pub const NEWEST: u16 = if cfg!(feature = "next") { FEATURE_OF_TESTS } else { FEATURE };
 
 /// A level that no release has: tests raise a cluster to it.
 pub const FEATURE_OF_TESTS: u16 = FEATURE + 1;
 
 pub struct Machine {
-    /// The newest level that this build knows, or is taken to know.
+    /// The newest supported feature level. Tests can override it.
     newest: u16,
     core: Core,
     kv: Kv,
@@ -35,13 +35,13 @@ pub struct Machine {
     catalog: Catalog,
     v2: V2,
     registers: Registers,
-    /// A command is under way, and goes on with the next call.
+    /// A command is partly applied and continues with the next call.
     running: bool,
-    /// What the state may come to; not replicated.
+    /// The size in bytes to which the state may grow. Not replicated.
     room: u64,
 }
 
-/// What became of a command.
+/// The result of `Machine::apply`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Applied {
@@ -49,11 +49,11 @@ pub enum Applied {
     Done,
     /// Call again, as for `Flow::Again`.
     Again,
-    /// Nothing was changed and nobody waits: a repetition, or one out of its place.
+    /// The command was a duplicate, out of order, or fenced. It has no effect and no reply.
     Dropped(Admission),
 }
 
-/// A command that this build cannot apply. To pass over it would let replicas drift apart: the node must stop.
+/// A command that this build cannot apply. The node must stop, because skipping it would make replicas diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Halt {
     #[error(
@@ -79,7 +79,7 @@ impl Machine {
         Machine::with_tree(Tree::default())
     }
 
-    /// A fresh cluster's, but for the tree.
+    /// The state of a new cluster with the given tree.
     pub fn with_tree(tree: Tree) -> Machine {
         Machine {
             newest: FEATURE,
@@ -94,7 +94,7 @@ impl Machine {
         }
     }
 
-    /// Takes over what belongs to this node and not to the state.
+    /// Copies the node-local settings from the machine that this one replaces.
     pub fn succeed(&mut self, other: &Machine) {
         self.newest = other.newest;
         self.kv.compact_by_itself(other.kv.compacts_by_itself());
@@ -103,24 +103,24 @@ impl Machine {
         self.set_room(other.room);
     }
 
-    /// A fresh cluster's, but for the keys.
+    /// The state of a new cluster with the given keys.
     pub fn with_kv(kv: Kv) -> Machine {
         Machine { kv, ..Machine::new() }
     }
 
-    /// A fresh cluster's, but for the catalog. All its members run a release that has one.
+    /// The state of a new cluster with the given catalog. All members must support the catalog's feature level.
     pub fn with_catalog(catalog: Catalog) -> Machine {
         let mut machine = Machine { catalog, ..Machine::new() };
         machine.core.raise_level(catalog::LEVEL);
         machine
     }
 
-    /// For a build that knows levels up to this one.
+    /// Overrides the newest supported feature level.
     pub fn set_newest(&mut self, level: u16) {
         self.newest = level;
     }
 
-    /// In the order of digests and snapshots: by realm.
+    /// All realms, in the order used by digests and snapshots.
     fn all(&self) -> [(RealmId, &dyn Realm); 6] {
         [
             (RealmId::Core, &self.core),
@@ -143,7 +143,7 @@ impl Machine {
         ]
     }
 
-    /// Those that every build knows which may read this state's snapshots.
+    /// The realms that exist at the current feature level. Older builds could not load a snapshot that contains others.
     fn agreed(&mut self) -> impl Iterator<Item = (RealmId, &mut dyn Realm)> {
         let level = self.core.level();
         let since = |id| match id {
@@ -188,13 +188,13 @@ impl Machine {
         &mut self.kv
     }
 
-    /// How often a leader looks for containers and TTL nodes that are due.
+    /// Sets how often the leader scans for expired container and TTL znodes.
     pub fn reap_every(&mut self, span: Nanos) {
         self.tree.reap_every = span;
     }
 
-    /// Applies one command of the log, at most once for each stamp of its origin and each request of its session.
-    /// `waits`: its client is on this node and gets the reply. What is replicated never depends on it.
+    /// Applies one command of the log, unless its origin's sequence number or its session's request number shows a duplicate.
+    /// `waits` means that a client of this node needs the reply. It never affects replicated state.
     pub fn apply(
         &mut self,
         at: &Stamp,
@@ -203,10 +203,10 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<Applied, Halt> {
         let Envelope { realm, kind, feature, session, request, origin, sequence, .. } = command.envelope;
-        // Other realms' sessions are their doors' own affair.
+        // Only the `kv` realm uses the core realm's exactly-once sessions.
         let exact = realm == RealmId::Kv as u8 && session != 0 && request != 0;
         if !self.running {
-            // The result of an exact request is state, whoever waits for it.
+            // The result of an exactly-once request is replicated state, so every replica must compute it.
             effects.begin(waits || exact && !planted::is(Bug::ResultByWaiter));
             if feature > self.newest {
                 return Err(Halt::Feature { needed: feature, newest: self.newest });
@@ -249,7 +249,7 @@ impl Machine {
         Ok(Applied::Done)
     }
 
-    /// The commands in front of `body` are about to be applied. Returns how many bytes of it were looked at.
+    /// Prefetches records for the first commands in `body`. Returns the number of bytes that it has covered.
     pub fn foresee(&mut self, body: &[u8]) -> usize {
         let (mut payloads, mut count) = ([&[][..]; KEYS_AHEAD], 0);
         let mut rest = body;
@@ -274,40 +274,40 @@ impl Machine {
         body.len() - rest.len()
     }
 
-    /// All commands of a batch are applied.
+    /// Called after the last command of a batch.
     pub fn end_batch(&mut self) {
         self.core.end_batch();
     }
 
-    /// These queries are about to be answered.
+    /// Prefetches records for these queries.
     pub fn foresee_reads(&mut self, realm: u8, queries: &[&[u8]]) {
         if let Some(found) = self.realm_mut(realm) {
             found.foresee_reads(queries);
         }
     }
 
-    /// Whether a user may ask this; to be asked before `read`.
+    /// Checks a user's permission for a query. Call this before `read`.
     pub fn may_ask(&self, realm: u8, user: u32, query: &[u8]) -> Result<(), reply::Status> {
         if realm == RealmId::Kv as u8 { self.kv.may_ask(user, query) } else { Ok(()) }
     }
 
-    /// A picture, if that is what the query asks for.
+    /// A picture of the keys, if the query requests one.
     pub fn picture(&self, realm: u8, query: &[u8]) -> Option<Arc<Picture>> {
         let wanted = realm == RealmId::Kv as u8 && query.first() == Some(&kv::ops::PICTURE);
         wanted.then(|| self.kv.picture())
     }
 
-    /// What a query that is more than a turn's work can be answered from while commands go on.
+    /// A picture of the tree, on which a long query can run while commands continue.
     pub fn tree_picture(&self, realm: u8, query: &[u8], visits: usize) -> Option<Arc<tree::Picture>> {
         if realm == RealmId::Tree as u8 { self.tree.picture(query, visits) } else { None }
     }
 
-    /// The catalog as it is, which its readers look into themselves.
+    /// A picture of the catalog, which the door reads directly.
     pub fn catalog(&self, query: &[u8]) -> Arc<catalog::State> {
         self.catalog.view(query)
     }
 
-    /// The catalog knows tokens, or what gives them rights.
+    /// Whether the catalog has ACL tokens, or objects that grant permissions to tokens.
     pub fn has_tokens(&self) -> bool {
         self.catalog.has_tokens()
     }
@@ -320,7 +320,7 @@ impl Machine {
         }
     }
 
-    /// As much of it as a turn may do: see `Realm::read_on`.
+    /// Answers as much of a query as the budget allows. See `Realm::read_on`.
     pub fn read_on(&self, realm: u8, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         match self.realm(realm) {
             Some(found) => found.read_on(query, mark, out),
@@ -331,12 +331,12 @@ impl Machine {
         }
     }
 
-    /// A command is half carried out that queries must not see.
+    /// Whether queries must wait for a partly applied command.
     pub fn is_torn(&self) -> bool {
         self.running && (self.tree.is_torn() || self.v2.is_torn())
     }
 
-    /// Names the content of all realms: equal on all replicas at the same index.
+    /// A hash of all realms. It is equal on all replicas at the same index.
     pub fn digest(&mut self) -> u128 {
         let mut joint = Vec::new();
         for (id, realm) in self.agreed() {
@@ -353,7 +353,7 @@ impl Machine {
         hash128(&joint)
     }
 
-    /// All state as it is now, for a snapshot at `index`. The next command does not wait for it.
+    /// Takes a copy-on-write view of all state for a snapshot at `index`. Commands can continue at once.
     pub fn freeze(&mut self, index: Index) -> View {
         let mut parts = Vec::new();
         for (id, realm) in self.agreed() {
@@ -381,7 +381,7 @@ impl Machine {
         tables.chain(trails).fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1))
     }
 
-    /// Bytes that a snapshot takes, nearly. Tells the history how much room all else leaves it.
+    /// Estimates the size of a snapshot. Also limits the `kv` history to the space that the rest of the state leaves.
     pub fn weigh(&mut self) -> u64 {
         let (records, bytes) = self.size();
         let all = bytes + 8 * records + bytes / 64;
@@ -390,13 +390,13 @@ impl Machine {
         all
     }
 
-    /// Leader only: a majority has room for a state of so many bytes.
+    /// Leader only: sets the state size for which a majority has disk space.
     pub fn set_room(&mut self, bytes: u64) {
         self.room = bytes;
         self.weigh();
     }
 
-    /// Replaces all state: parts by realm and place, as a snapshot holds them. Those it does not name are empty.
+    /// Replaces all state with a snapshot's parts, given as (realm, table number, contents). Missing parts are empty.
     pub fn install(&mut self, parts: Vec<(u8, u8, Loaded)>) -> Result<(), Broken> {
         let mut fresh = Machine::new();
         for (realm, at, part) in parts {
@@ -419,7 +419,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Who belongs to the cluster: what a leader has shown to the tree's clients follows it.
+    /// Sets the cluster's members, which the leader publishes in `/zookeeper/config`.
     pub fn set_members(&mut self, members: Vec<Member>) {
         self.tree.set_members(members);
     }
@@ -444,7 +444,7 @@ impl Machine {
         }
     }
 
-    /// Leader only: at most `limit` commands that are due, appended whole.
+    /// Leader only: appends up to `limit` due commands with their envelopes. Returns their number.
     pub fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
         let mut count = 0;
         let mut found = Vec::new();

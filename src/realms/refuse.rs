@@ -1,12 +1,12 @@
-//! Commands that the leader does not let into the log as they came, because no majority of the disks has room for a larger
-//! state. A stub takes their place: the same envelope, which says so, and no payload. So sequences stay gapless, all
-//! replicas refuse alike, and no door needs to know more than how to tell its client.
+//! Rejects writes when no majority of the disks has room for a larger state. The leader replaces each such command with a stub:
+//! the same envelope, marked as refused, without a payload. Sequence numbers thus stay consecutive, all replicas reject the same
+//! commands, and a door only has to translate the error.
 
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::{catalog, kv, register, tree, v2};
 
-/// How many answers a refusal of this command takes; 0 if it adds no data, and is never refused for want of room.
+/// The number of error replies that a stub for this command must produce. 0 if the command adds no data and is never rejected.
 fn answers(command: &Command<'_>) -> u32 {
     let kind = command.envelope.kind;
     match RealmId::from_byte(command.envelope.realm) {
@@ -19,7 +19,7 @@ fn answers(command: &Command<'_>) -> u32 {
     }
 }
 
-/// These commands with a stub for each that adds data, for a log of feature level `level`. `None`: none does.
+/// Replaces each command that adds data with a stub for feature level `level`. Returns `None` if no command adds data.
 pub fn stubs(commands: &[u8], level: u16) -> Option<Vec<u8>> {
     if Command::all(commands).all(|command| answers(&command) == 0) {
         return None;
@@ -82,7 +82,7 @@ mod tests {
         }
     }
 
-    /// Nothing changes but the origin's count, each operation has its answer, and what comes next is taken.
+    /// A stub advances only the origin's counter, and produces one reply per operation.
     #[test]
     fn a_stub_is_refused_and_the_next_command_executed() {
         let mut machine = Machine::new();

@@ -1,7 +1,7 @@
-//! A handful of registers: the smallest state machine that can show whether the log under it keeps its word.
+//! A set of registers: the smallest state machine that can test the guarantees of the log.
 //!
-//! Every reply tells what the register held before, so that a history of replies can be judged; every change has
-//! a revision of its own. A session's latest request is remembered with its reply: a resend gets that again.
+//! Every reply includes the register's previous value, and every change has its own revision, so that histories can be checked.
+//! The realm stores the reply to each session's latest request and returns it again for a retry.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
@@ -32,14 +32,14 @@ pub fn query(register: u32) -> Vec<u8> {
     register.to_le_bytes().to_vec()
 }
 
-/// What a command or query came to, as its bytes say.
+/// The result of a command or query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     Done {
         before: u64,
         revision: u64,
     },
-    /// The session has sent a later request already: the fate of this one cannot be told.
+    /// The session has already sent a later request, so this one's outcome is unknown.
     Stale,
     Malformed,
     /// No majority has disk space: nothing was changed.
@@ -83,9 +83,13 @@ fn take_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
     bytes.split_first_chunk().map(|(head, rest)| (u32::from_le_bytes(*head), rest))
 }
 
-/// `r register` to the value, `s session` to its latest request and reply, `v` to the revision, `t` to the stamp
-/// of the last change: what a replica's own clock got into would show. `l` to the last revision of a level that only tests
-/// have: what a replica did by another level would show.
+/// The records, by the first byte of their key:
+///
+/// - `r` register: its value.
+/// - `s` session: its latest request and reply.
+/// - `v`: the revision.
+/// - `t`: the wall time of the last change. A replica that used its own clock would diverge here.
+/// - `l`: the last revision written at `FEATURE_OF_TESTS`. A replica that used the wrong level would diverge here.
 #[derive(Default)]
 pub struct Registers {
     tables: [Table; 1],
@@ -96,7 +100,7 @@ impl Registers {
         Registers::default()
     }
 
-    /// As loaded from a snapshot.
+    /// Wraps a table that was loaded from a snapshot.
     pub fn from_table(table: Table) -> Registers {
         Registers { tables: [table] }
     }
@@ -119,7 +123,7 @@ impl Registers {
         key
     }
 
-    /// A session's latest request gets its reply again.
+    /// Calls `run` for a new request. A retry of the session's latest request gets the stored reply.
     fn once(
         &mut self,
         envelope: &Envelope,

@@ -49,7 +49,7 @@ fn open(machine: &mut Machine, window: u16) -> u64 {
     u64::from_le_bytes(body[..8].try_into().unwrap())
 }
 
-/// The machine that a snapshot of this one would give.
+/// Saves a snapshot of the machine and loads it into a new one.
 fn reloaded(machine: &mut Machine) -> Machine {
     let digest = machine.digest();
     let (mut view, mut loader) = (machine.freeze(Index(1)), Loader::new(Index(1)));
@@ -105,8 +105,8 @@ fn an_origin_counts_its_commands() {
     expect(&mut machine, 2, 2, Applied::Done);
 }
 
-/// Found by reading: a node's boots are counted from its clock. One whose new disk was formatted by a clock behind had all
-/// its commands dropped, for ever.
+/// Regression: boot counts start from the wall clock. If a new disk was formatted while the clock was behind, all of that node's
+/// commands were dropped.
 #[test]
 fn a_new_disk_may_count_its_lives_from_an_earlier_time() {
     let mut machine = Machine::new();
@@ -136,10 +136,10 @@ fn a_request_that_comes_again_gets_its_first_result() {
     let mut machine = reloaded(&mut machine);
     assert_eq!(write(&mut machine, asked(2), 20).1, second);
     assert_eq!(revision(&first), 2);
-    // The third moves the window over the first.
+    // The third request pushes the first out of the window.
     assert_eq!(revision(&write(&mut machine, asked(3), 30).1), 4);
     assert_eq!(status(&write(&mut machine, asked(1), 10).1), Status::Stale);
-    // Gone is gone: never a second execution.
+    // A retry after the session's expiry is not executed again.
     let _ = apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
     assert_eq!(status(&write(&mut machine, asked(3), 30).1), Status::SessionGone);
     assert_eq!(value(&machine), (30, 4));
@@ -155,7 +155,7 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
         let (mut executed, mut acknowledged) = (std::collections::BTreeMap::new(), 0);
         let mut high = 0;
         for _ in 0..400 {
-            // A client sends nothing beyond what it has outstanding; copies of old ones may float about.
+            // A client never sends beyond its window, but delayed copies of old requests may arrive.
             let request = rng.between(1.max(acknowledged.max(20u64) - 20), acknowledged + window);
             let envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
             let reply = write(&mut machine, envelope, request).1;
@@ -196,7 +196,7 @@ fn results_are_state_on_replicas_where_nobody_waits() {
                 &mut effects,
             );
             assert_eq!(applied, Ok(Applied::Done));
-            // Batches of different sizes, one digest.
+            // The digest must not depend on batch sizes.
             if request % (3 + at as u64) == 0 {
                 machine.end_batch();
             }

@@ -1,7 +1,7 @@
-//! Who may do what: the ids of a connection, a node's list, and the rules between them.
+//! Access control: a connection's ids, a znode's ACL (called a list here), and the permission checks.
 //!
-//! A list is kept as the jute vector that clients read. The ids of a connection travel with every command and
-//! query, in a short form of our own, because permission is decided where the command is ordered.
+//! An ACL is stored as the jute vector that clients read. Every command and query carries its connection's ids in a compact
+//! encoding, because permissions are checked when it is applied.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -18,7 +18,7 @@ pub mod perm {
     pub const ALL: i32 = 31;
 }
 
-/// What a connection has shown of itself.
+/// The authentication scheme of an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Scheme {
@@ -26,7 +26,7 @@ pub enum Scheme {
     Digest = 2,
     X509 = 3,
     Sasl = 4,
-    /// May do everything.
+    /// The superuser, who has all permissions.
     Super = 5,
 }
 
@@ -52,14 +52,13 @@ impl Scheme {
         }
     }
 
-    /// Whether an `auth` entry of a list stands for ids of this kind.
+    /// Whether an `auth` entry in an ACL expands to ids of this scheme.
     fn is_authenticated(self) -> bool {
         matches!(self, Scheme::Digest | Scheme::X509 | Scheme::Sasl)
     }
 }
 
-/// A connection's ids, in the form that travels: a length in two bytes, then per id its scheme in one byte, its
-/// length in two, its text.
+/// A connection's encoded ids: a two-byte total length, then for each id a scheme byte, a two-byte length and the text.
 #[derive(Clone, Copy, Debug)]
 pub struct Ids<'a>(&'a [u8]);
 
@@ -82,10 +81,10 @@ impl<'a> Ids<'a> {
     }
 }
 
-/// Bytes of all ids of a connection at most: they travel with each of its requests.
+/// The maximum total size of a connection's ids, which are copied into each request.
 pub const IDS_MAX: usize = 3072;
 
-/// The ids that a connection gathers. They only grow.
+/// The ids that a connection has acquired. Ids are never removed.
 #[derive(Clone, Debug)]
 pub struct OwnIds(Vec<u8>);
 
@@ -96,7 +95,7 @@ impl Default for OwnIds {
 }
 
 impl OwnIds {
-    /// False: there is no room for it.
+    /// Adds an id. Returns false if that would exceed `IDS_MAX`.
     pub fn add(&mut self, scheme: Scheme, id: &[u8]) -> bool {
         if self.ids().iter().any(|known| known == (scheme, id)) {
             return true;
@@ -117,23 +116,23 @@ impl OwnIds {
         Ids(&self.0[2..])
     }
 
-    /// As it travels, for `Ids::take`.
+    /// The encoding that `Ids::take` reads.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// The list `world:anyone` with all permissions, as it stands on the wire.
+/// The ACL `world:anyone` with all permissions, in wire format.
 pub const OPEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 
-/// The list `world:anyone` with READ.
+/// The ACL `world:anyone` with READ.
 pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 
-/// Bytes of a list at most, with the ids that its `auth` entries stand for: it is looked through at each access to its
-/// nodes. The door asks; what is in the log already is not judged again.
+/// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans its ACL. The door enforces
+/// this limit, and commands in the log are not checked again.
 const LIST_MAX: usize = 16 << 10;
 
-/// Whether a client with these ids may name this list.
+/// Whether this ACL stays within `LIST_MAX` for a client with these ids.
 pub fn fits(list: &[u8], ids: Ids<'_>) -> bool {
     if list == OPEN {
         return true;
@@ -142,14 +141,14 @@ pub fn fits(list: &[u8], ids: Ids<'_>) -> bool {
     list.len() <= LIST_MAX && list.len() + own() <= LIST_MAX
 }
 
-/// The entries of a checked list.
+/// The entries of a validated ACL.
 pub fn entries(list: &[u8]) -> impl Iterator<Item = AclEntry<'_>> {
     let mut reader = Reader::new(list);
     let count = reader.count(12).unwrap_or(0);
     (0..count).map_while(move |_| reader.acl().ok())
 }
 
-/// Whether `ids` may do one of `perms` on a node with this list.
+/// Whether this ACL grants `ids` at least one of `perms`.
 pub fn allows(list: &[u8], perms: i32, ids: Ids<'_>) -> bool {
     if list == OPEN {
         return true;
@@ -173,14 +172,14 @@ fn ids_match(entry: &AclEntry<'_>, ids: Ids<'_>) -> bool {
         have.name() == scheme
             && match have {
                 Scheme::Ip => ip_matches(id, wanted),
-                // In any list that names somebody who logs in so.
+                // The SASL user `super` matches every `sasl` entry.
                 Scheme::Sasl => id == b"super" || id == wanted,
                 _ => id == wanted,
             }
     })
 }
 
-/// A list as a client gave it, made fit to keep: no entry twice, `auth` replaced by the ids it stands for.
+/// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth` entries.
 pub fn fix_up(list: Option<&[u8]>, ids: Ids<'_>, level: u16, out: &mut Vec<u8>) -> Result<(), i32> {
     out.clear();
     let list = list.ok_or(code::INVALID_ACL)?;
@@ -209,7 +208,7 @@ pub fn fix_up(list: Option<&[u8]>, ids: Ids<'_>, level: u16, out: &mut Vec<u8>) 
             continue;
         }
         let Some(id) = entry.id else {
-            // The reference stumbles over a null id of a scheme that it knows.
+            // ZooKeeper returns a marshalling error for a null id of a known scheme.
             let known = matches!(scheme, b"world" | b"digest" | b"ip");
             return Err(if known { code::MARSHALLING_ERROR } else { code::INVALID_ACL });
         };
@@ -227,7 +226,7 @@ pub fn fix_up(list: Option<&[u8]>, ids: Ids<'_>, level: u16, out: &mut Vec<u8>) 
     Ok(())
 }
 
-/// Appends a list as somebody without ADMIN may see it: digests without their hash.
+/// Appends an ACL for a client without ADMIN permission, with the hashes of digests masked.
 pub fn write_masked(list: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&list[..4]);
     for entry in entries(list) {
@@ -242,11 +241,11 @@ pub fn write_masked(list: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Bytes of a path that a refusal names.
+/// The most bytes of a path that `note` records.
 const NOTED_MAX: usize = 256;
 
-/// Appends to a reply which path somebody lacked the permission for. That is for the door, which writes it down; the
-/// client gets the reply without it. Behind it stands its length in two bytes, then a zero.
+/// Appends the path to which access was denied to a reply, followed by its two-byte length and a zero byte. The door logs this
+/// note and removes it before it responds.
 pub fn note(path: &[u8], reply: &mut Vec<u8>) {
     let path = &path[..path.len().min(NOTED_MAX)];
     reply.extend_from_slice(path);
@@ -254,8 +253,8 @@ pub fn note(path: &[u8], reply: &mut Vec<u8>) {
     reply.push(0);
 }
 
-/// Splits off what `note` appended. Only for replies that end in the code of a refusal or in the end of a multi: no other
-/// byte than zero is their last one by itself.
+/// Splits off the note that `note` appended, if any. Use this only on replies that end with an error code or a multi's end
+/// marker, because those never end in a zero byte otherwise.
 pub fn noted(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
     let noted = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
         [high, low, 0] => {
@@ -276,7 +275,7 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
     match scheme {
         b"world" => id == b"anyone",
         b"digest" => {
-            // Two parts; empty ones at the end do not count.
+            // Exactly two parts, ignoring trailing colons.
             let end = id.iter().rposition(|&b| b != b':').map_or(0, |at| at + 1);
             id[..end].iter().filter(|&&b| b == b':').count() == 1
         }

@@ -1,11 +1,11 @@
-//! Which nodes the next commands and queries will look up. Nearly every record begins with its path.
+//! Prefetches the znodes that the next commands and queries will look up. Nearly every record starts with its path.
 
 use super::acl::Ids;
 use super::store::{PATH_MAX, table};
 use super::{Tree, paths};
 
 impl Tree {
-    /// Brings the nodes of these paths closer.
+    /// Prefetches the znode of each item in `all`. `record` extracts an item's request record.
     pub(super) fn look_ahead<'a>(&mut self, all: &[&'a [u8]], record: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
         let nodes = &mut self.store.tables[table::NODES];
         if !nodes.is_far() {

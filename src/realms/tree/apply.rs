@@ -1,4 +1,4 @@
-//! Commands: from the payload to the reply, the changes and the next state.
+//! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, Origin};
@@ -15,7 +15,7 @@ use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota};
 use crate::{Effects, Flow, Stamp};
 
-/// Of a list that is looked through; an entry for an address has some twenty.
+/// Scanning this many bytes of an ACL counts as one record's work. An `ip` entry has about twenty bytes.
 const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// Buffers that keep their capacity from command to command.
@@ -25,11 +25,11 @@ pub struct Scratch {
     pub ahead: Vec<Vec<u8>>,
     pub path: Vec<u8>,
     pub list: Vec<u8>,
-    /// Those in the changes of the command.
+    /// The long ACLs already written to the command's changes.
     pub lists: Lists,
 }
 
-/// Who asks, and when.
+/// The caller and the time of a command.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
     pub ids: Ids<'a>,
@@ -41,9 +41,9 @@ pub struct Request<'a> {
     pub level: u16,
 }
 
-/// What a successful operation has to tell its client.
+/// The result of a successful operation.
 pub enum Done {
-    /// The new node's path is in the scratch.
+    /// The new znode's path is in `Scratch::path`.
     Created {
         stat: Stat,
     },
@@ -54,7 +54,7 @@ pub enum Done {
 pub type Outcome = Result<Done, i32>;
 
 impl<'a> Request<'a> {
-    /// Of a client's command with this zxid; the record comes along.
+    /// Splits a client's command into its context and its request record.
     pub fn of(at: &Stamp, command: &Command<'a>, zxid: u64) -> Option<(Request<'a>, &'a [u8])> {
         let (ids, record) = Ids::take(command.payload)?;
         let session = command.envelope.session;
@@ -85,7 +85,7 @@ impl Tree {
         Flow::Done
     }
 
-    /// Does what takes no time; what may take more is left as the run's task.
+    /// Does the quick part of a command, and leaves any lengthy work as the run's task.
     fn start(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Run {
         let (reply, changes) = (effects.reply.len(), effects.changes.len());
         self.scratch.lists.begin(changes);
@@ -131,7 +131,7 @@ impl Tree {
         true
     }
 
-    /// The head of a reply: the state that it shows, and how it went.
+    /// Writes a reply header with the current zxid and an error code.
     fn reply(&self, err: i32, effects: &mut Effects) {
         effects.reply.put_i64(self.zxid as i64);
         effects.reply.put_i32(err);
@@ -150,7 +150,7 @@ impl Tree {
                 Ok((request, record, change))
             });
         let Ok((request, record, change)) = parsed else {
-            // The door lets nothing pass that does not parse; what came otherwise changes nothing, zxid included.
+            // The door rejects malformed records. If one gets here anyway, it changes nothing and takes no zxid.
             self.reply(code::MARSHALLING_ERROR, effects);
             return false;
         };
@@ -160,13 +160,13 @@ impl Tree {
             return true;
         }
         match change {
-            // Members are changed by the operator's own tool.
+            // The door submits `reconfig` as a command only if it is disabled.
             None if i32::from(envelope.kind) == op::RECONFIG => self.reply(code::RECONFIG_DISABLED, effects),
             None => self.multi(record, effects),
             Some(change) => {
                 let outcome = self.change(&request, &change, &mut effects.changes);
                 match outcome {
-                    // On the other nodes nobody waits for it.
+                    // Only the client's own node needs the reply.
                     Ok(_) if !effects.is_wanted() => {}
                     Ok(done) => {
                         self.reply(code::OK, effects);
@@ -184,7 +184,7 @@ impl Tree {
         true
     }
 
-    /// For want of disk space. It takes a zxid like all that a session writes.
+    /// Rejects a command for lack of disk space. Like every other write, it takes a zxid.
     pub(super) fn refuse_client(&mut self, envelope: &Envelope, effects: &mut Effects) {
         self.zxid += 1;
         if effects.is_wanted() {
@@ -192,7 +192,7 @@ impl Tree {
         }
     }
 
-    /// Whether this session exists and is spoken for by the edge that sent this. Of a local one only its server knows.
+    /// Checks that the session exists and belongs to the edge that sent the command. Local sessions have id 0 and always pass.
     fn may_write(&self, envelope: &Envelope) -> Result<(), i32> {
         match self.sessions.find(envelope.session) {
             _ if planted::is(Bug::WriteAfterMove) || envelope.session == 0 => Ok(()),
@@ -202,7 +202,7 @@ impl Tree {
         }
     }
 
-    /// The body of a successful reply, by the operation asked for.
+    /// Writes the body of a successful reply to the operation `code`.
     pub fn write_done(&self, code: i32, done: &Done, out: &mut Vec<u8>) {
         match done {
             Done::Created { stat } => {
@@ -216,7 +216,7 @@ impl Tree {
         }
     }
 
-    /// One change of the tree, alone or as part of a multi. On refusal nothing has changed.
+    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged.
     pub fn change(&mut self, request: &Request<'_>, change: &Change<'_>, events: &mut Vec<u8>) -> Outcome {
         match change {
             Change::Create(create) => self.create(request, create, events),
@@ -239,7 +239,7 @@ impl Tree {
         }
     }
 
-    /// The head of the node at a path; -101 if there is none.
+    /// The metadata of the znode at `path`, or `NO_NODE`.
     pub fn head(&self, path: &[u8]) -> Result<Head, i32> {
         self.store.node(path).map(|node| node.head()).ok_or(code::NO_NODE)
     }
@@ -260,7 +260,7 @@ impl Tree {
         Ok(Done::Nothing)
     }
 
-    /// Takes a childless node out of the tree and tells.
+    /// Removes a childless znode and records the event.
     fn unlink(&mut self, path: &[u8], node: &Head, mut parent: Head, zxid: u64, events: &mut Vec<u8>) {
         let (list, parent_list) = (self.store.acl_list(node.acl), self.store.acl_list(parent.acl));
         Event::Deleted { path, list, parent_list }.write(&mut self.scratch.lists, events);
@@ -350,7 +350,7 @@ impl Tree {
         self.reply(code::OK, effects);
     }
 
-    /// Changes no node, so it counts as no command of the tree's own order.
+    /// Moves a session to the command's edge. This changes no znode and takes no zxid.
     fn attach_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> bool {
         let mut reader = Reader::new(command.payload);
         let (Ok(id), Ok(timeout_ms)) = (reader.i64(), reader.i32()) else {
@@ -374,13 +374,13 @@ impl Tree {
         false
     }
 
-    /// It may have come back while its end was on the way: that handshake was answered, and gives it its time anew.
+    /// Whether a proposed expiry still applies. A handshake committed since the proposal restarts the session's timeout.
     fn has_run_out(&self, id: u64, ticks: Nanos) -> bool {
         let may_end = |session: Session| session.may_end(ticks);
         planted::is(Bug::ExpireReturned) || self.sessions.find(id).is_some_and(may_end)
     }
 
-    /// Whether a container or TTL node has nothing to live for at this cluster time.
+    /// Whether a container or TTL znode is due for removal at this cluster time.
     pub fn is_due(&self, path: &[u8], ticks: Nanos) -> bool {
         let Ok(head) = self.head(path) else { return false };
         head.children == 0
@@ -392,7 +392,7 @@ impl Tree {
     }
 
     fn reap(&mut self, at: &Stamp, path: &[u8], effects: &mut Effects) {
-        // Proposed some time ago: a child or a write may have come in between.
+        // Check again, because the znode may have gained a child or been written since the proposal.
         let is_idle = |head: Head| head.children == 0 && matches!(head.kind, Kind::Ttl { .. });
         let reaps_written = planted::is(Bug::ReapWritten) && self.head(path).is_ok_and(is_idle);
         if !self.is_due(path, at.ticks) && !reaps_written {
@@ -403,7 +403,7 @@ impl Tree {
         self.unlink(path, &node, parent, self.zxid, &mut effects.changes);
     }
 
-    /// A session that an import brings along: nobody speaks for it until its client comes back.
+    /// Adds an imported session. No edge owns it until its client reconnects.
     pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
         let session = Session { timeout_ms, owner: Origin::default(), since: Nanos(0) };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);

@@ -1,4 +1,4 @@
-//! What a command changed, for those who watch.
+//! Encodes a command's changes for the doors, which fire the watches.
 //!
 //! ```text
 //! command = zxid u64, changes until the end
@@ -7,11 +7,11 @@
 //!         | 10 session ended        session u64
 //!         | 11 session moved        session u64, origin u64
 //! path, list = length u32, bytes
-//! list       = u32::MAX, offset u32: the same as the one whose length stands there in this command's changes
+//! list       = u32::MAX, offset u32: refers to the earlier list at that offset in this command's changes
 //! ```
-//! Numbers are big-endian. The lists are those at the time of the change: an event goes only to who may read.
-//! The usual one, which lets everybody do everything, is written as no bytes at all, and a long one once: a multi may
-//! change nodes that have one a thousand times.
+//! Numbers are big-endian. Each list is the ACL at the time of the change, because events go only to clients with read
+//! permission. The open ACL is encoded as empty. A long ACL is written only once per command, because a multi may repeat it
+//! thousands of times.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use quorate_base::sum::hash64;
 
 use super::acl;
 
-/// A list of so many bytes is not repeated.
+/// An ACL of at least this size is written only once per command.
 const LONG: usize = 128;
 
-/// Long lists that the changes of a command have, by what is in them.
+/// The offsets of the long ACLs in a command's changes, by hash.
 #[derive(Default)]
 pub struct Lists {
     /// Where the command's changes begin.
@@ -53,11 +53,11 @@ pub enum Change<'a> {
         path: &'a [u8],
         list: &'a [u8],
     },
-    /// Closed or expired: whoever serves it hangs up.
+    /// The session was closed or has expired. The edge that serves it closes the connection.
     Ended {
         session: u64,
     },
-    /// Attached by another edge: whoever else serves it hangs up.
+    /// The session has moved to the edge `origin`. Any other edge that serves it closes the connection.
     Moved {
         session: u64,
         origin: u64,
@@ -116,15 +116,15 @@ fn put_list(list: &[u8], lists: &mut Lists, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads one command's changes: its zxid, then each.
+/// Returns a command's zxid and an iterator over its changes.
 pub fn all(bytes: &[u8]) -> (u64, Changes<'_>) {
     (take_u64(&mut &bytes[..]), Changes { whole: bytes, at: 8 })
 }
 
-/// The changes of one command. The bytes are the realm's own, so they are not doubted.
+/// Iterates over one command's changes. The realm wrote these bytes, so they are not validated.
 pub struct Changes<'a> {
     whole: &'a [u8],
-    /// The next one's place: who stops there can go on there.
+    /// The offset of the next change. A caller can save it to resume later.
     pub at: usize,
 }
 

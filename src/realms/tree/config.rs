@@ -1,8 +1,7 @@
-//! `/zookeeper/config`: the cluster's members, as clients that follow them want to read it.
+//! Maintains `/zookeeper/config`, which lists the cluster's members for ZooKeeper clients.
 //!
-//! Every node announces where it takes clients when it begins to serve. The leader, who knows the members, compares
-//! what the node shows with what it ought to, and puts the difference into the log. A cluster of one shows nothing,
-//! as a standalone server of the reference.
+//! Each node announces its client address when it starts serving. The leader compares the znode with the current members, and
+//! proposes new text if they differ. In a cluster of one the znode stays empty, as on a standalone ZooKeeper server.
 
 use quorate_base::NodeId;
 
@@ -13,7 +12,7 @@ use crate::{Effects, Member, Stamp};
 
 pub const PATH: &[u8] = b"/zookeeper/config";
 
-/// Bytes of an announcement at most.
+/// The maximum length of an announced address.
 const ADDRESS_MAX: usize = 255;
 
 fn key(node: NodeId) -> [u8; 7] {
@@ -40,7 +39,7 @@ impl Tree {
         self.config_stale = true;
     }
 
-    /// The text that is to be put into the log. Leader only.
+    /// Leader only: the text to propose, if the znode is outdated.
     pub(super) fn config_due(&self) -> Option<Vec<u8>> {
         if !self.leading || self.members.len() < 2 {
             return None;
@@ -54,8 +53,8 @@ impl Tree {
         shown.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
     }
 
-    /// `server.ID=HOST:PEER:PEER+1000:ROLE[;CLIENTS]` for every member. One port serves for quorum and election, but Java's client
-    /// takes no line in which both are the same.
+    /// Writes `server.ID=HOST:PEER:PEER+1000:ROLE[;CLIENTS]` for every member. quorate has only one peer port, but the Java
+    /// client rejects a line whose quorum and election ports are equal.
     fn config_wanted(&self) -> Vec<u8> {
         let mut text = Vec::new();
         for Member { node, votes, address } in &self.members {
@@ -74,7 +73,7 @@ impl Tree {
 
     pub(super) fn configure(&mut self, at: &Stamp, text: &[u8], effects: &mut Effects) {
         if self.shows(text) {
-            return; // Proposed twice, over a change of leaders.
+            return; // A leader change can duplicate the proposal.
         }
         let mut head = self.head(PATH).expect("the configuration has its node");
         head.version = -1;

@@ -1,4 +1,4 @@
-//! Create, in its six forms.
+//! All forms of the create operation.
 
 use quorate_base::planted::{self, Bug};
 
@@ -10,10 +10,10 @@ use super::ops::{Create, code, op};
 use super::store::PATH_MAX;
 use super::{Tree, paths, quota};
 
-/// The longest life of a TTL node, in ms.
+/// The maximum TTL of a znode in milliseconds.
 const TTL_MAX: i64 = (1 << 40) - 1;
 
-/// What the flags of a create ask for.
+/// The decoded flags of a create.
 #[derive(Clone, Copy)]
 struct Mode {
     ephemeral: bool,
@@ -35,7 +35,7 @@ impl Mode {
             6 => Mode { ttl: true, sequential: true, ..plain },
             _ => return Err(code::BAD_ARGUMENTS),
         };
-        // The container's own operation makes a container of whatever its flags say.
+        // `createContainer` always creates a container, regardless of the flags.
         Ok(match create.op {
             op::CREATE_CONTAINER => Mode { container: true, ephemeral: false, ttl: false, ..mode },
             _ => mode,

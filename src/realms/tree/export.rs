@@ -1,4 +1,4 @@
-//! The tree as the snapshot that a ZooKeeper server starts from: the way back. `import::snapshot` says how one looks.
+//! Exports the tree as a snapshot from which a ZooKeeper server can start. `import::snapshot` describes the format.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,10 +12,10 @@ use super::session::ids;
 use super::store::table;
 use super::{Tree, paths};
 
-/// Bytes leave when about so many have gathered.
+/// The buffer is flushed at about this size.
 const PIECE: usize = 1 << 20;
 
-/// What is written, and the sum over it.
+/// A buffered writer with a running checksum.
 struct Sealed<'a, W> {
     out: &'a mut W,
     sum: Adler32,
@@ -32,13 +32,13 @@ impl<W: io::Write> Sealed<'_, W> {
 }
 
 impl Tree {
-    /// Sessions go along, and with them their ephemerals: clients may come back to theirs there.
+    /// Writes the snapshot. It includes sessions and their ephemeral znodes, so that clients can resume them on ZooKeeper.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
         let mut file = Sealed { out, sum: Adler32::default(), piece: Vec::new() };
         file.piece.put_i32(MAGIC);
         file.piece.put_i32(VERSION);
-        file.piece.put_i64(-1); // No database has a number.
+        file.piece.put_i64(-1); // The database id, which is unused.
         file.piece.put_i32(self.sessions.len() as i32);
         for id in ids(&self.store.tables[table::SESSIONS]) {
             file.piece.put_i64(id as i64);
@@ -50,7 +50,7 @@ impl Tree {
             file.piece.put_i64(number.into());
             file.piece.extend_from_slice(self.store.acl_list(number));
         }
-        // In the order of the table parents stand before their children, as a server wants them.
+        // In table order, parents precede their children, as ZooKeeper requires.
         let (mut flat, mut path) = (Vec::new(), Vec::new());
         for (key, record) in nodes() {
             key.copy_to(&mut flat);
@@ -73,7 +73,7 @@ impl<W> Sealed<'_, W> {
     fn put_node(&mut self, path: &[u8], node: Node<'_>) {
         let (head, piece) = (node.head(), &mut self.piece);
         piece.put_bytes(if paths::is_root(path) { b"" } else { path });
-        // Who the members are is that ensemble's own affair.
+        // The target ensemble has its own members.
         piece.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
         piece.put_i64(head.acl.into());
         for number in [head.czxid, head.mzxid, head.ctime, head.mtime] {

@@ -1,18 +1,18 @@
 //! Jute, ZooKeeper's record encoding: the primitives, and the records that the tree realm reads and writes.
 //!
-//! Decoders borrow from the frame; counts and lengths are judged by what is left of it before anything is
-//! allocated. Strings are bytes here: who needs characters checks them (`paths`).
+//! Decoders borrow from the frame, and check counts and lengths against its remaining size before any allocation. Strings are
+//! plain bytes here. `paths` validates the characters of a path.
 
-/// Why bytes are not the record that they should be.
+/// Why a record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// The record ends early. The frame's own border is intact, so the connection may go on.
+    /// The record ends early. The framing is intact, so the connection can continue.
     #[error("the record ends before its last field")]
     Short,
-    /// A length or count that cannot be: negative but not -1, or more than what is left.
+    /// A length or count is below -1 or exceeds the remaining bytes.
     #[error("a length of {claimed} where {left} bytes are left")]
     Length { claimed: i32, left: usize },
-    /// A multi holds what it may not, or mixes reads with writes.
+    /// A multi contains a forbidden operation, or mixes reads with writes.
     #[error("operation {0} does not belong in this multi")]
     Multi(i32),
 }
@@ -113,7 +113,7 @@ pub fn strings(vector: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..count).map_while(move |_| reader.bytes().ok()).map(Option::unwrap_or_default)
 }
 
-/// One ACL as it stands on the wire: nulls are possible and are judged by the realm.
+/// One ACL entry in wire format. The realm validates null fields later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AclEntry<'a> {
     pub perms: i32,

@@ -1,11 +1,10 @@
-//! The tree realm: znodes, sessions and their rules, as ZooKeeper's clients know them.
+//! The tree realm: znodes and sessions with ZooKeeper's semantics. Start with [`Tree`].
 //!
-//! It speaks jute: a command's payload is the ids of the connection and the client's record as it came, a reply
-//! is what follows the xid on the wire (`zxid i64, err i32, body`), a query is written by `read::Query`. Watches
-//! are not its affair: `changes` says what happened, the edges know who watches.
+//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's ids followed by the client's
+//! unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query` encodes
+//! queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
 //!
-//! One command, one zxid, whether it succeeds or not; only what moves a session without changing the tree has
-//! none.
+//! Every write takes one zxid, even if it fails. Moving a session, announcing an address and changing settings take none.
 
 pub mod acl;
 mod ahead;
@@ -44,17 +43,17 @@ use store::{Store, table};
 
 use crate::{Broken, Effects, Flow, Mark, Member, Realm, Stamp};
 
-/// From this feature level on access lists may name who logs in by SASL, and sessions may come into the log after they began.
+/// The feature level that adds `sasl` entries in ACLs and the upgrade of local sessions.
 pub const LEVEL: u16 = 2;
 
-/// Bytes of the record of counters.
+/// The size of the record that holds the realm's counters.
 const META: usize = 17;
 
-/// Ephemerals that may be in the log to be deleted, their sessions having run out: a few milliseconds of work. Ten
-/// thousand sessions with ten each are gone after a dozen rounds of this size; of twice that, others wait 70 ms.
+/// The most ephemeral znodes that pending session expiries may delete, which takes a few milliseconds. Ten thousand sessions with
+/// ten znodes each need a dozen such rounds. Twice this value delayed other clients by 70 ms.
 const ENDING_NODES: usize = 8192;
 
-/// What must be the same on all replicas, and is in the log.
+/// Settings that must be equal on all replicas, and are therefore set through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// TTL nodes are allowed.
@@ -79,35 +78,35 @@ impl Settings {
     }
 }
 
-/// Containers and TTL nodes looked at in one turn.
+/// The most container and TTL znodes that one turn scans.
 const REAPS: usize = 500;
 
-/// Kinds of commands that the realm knows, besides those of clients.
+/// The kinds of commands that the server generates.
 const OWN_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::RAISE_SESSION;
 
 pub struct Tree {
     store: Store,
     sessions: Sessions,
     settings: Settings,
-    /// Of the last command.
+    /// The zxid of the last command.
     zxid: u64,
     leading: bool,
-    /// Leader only: ends of sessions that are in the log and not applied.
+    /// Leader only: the number of session expiries that are proposed but not applied.
     ending: usize,
-    /// Who belongs to the cluster, as this node knows it; a leader keeps `/zookeeper/config` true to it.
+    /// The cluster's members. The leader publishes them in `/zookeeper/config`.
     members: Vec<Member>,
-    /// `/zookeeper/config` may not say what it should: a leader looks.
+    /// `/zookeeper/config` may be outdated, so the leader must check it.
     config_stale: bool,
-    /// Leader only: when containers and TTL nodes are looked at next.
+    /// Leader only: when the next scan of container and TTL znodes starts.
     reap_at: Nanos,
-    /// Not replicated.
+    /// The interval of that scan. Not replicated.
     pub reap_every: Nanos,
     scratch: apply::Scratch,
-    /// A command that is more than one turn's work.
+    /// The current command, if it takes more than one turn.
     run: Option<run::Run>,
-    /// What the command that begins leaves to its run.
+    /// The deferred work of the command that is starting. `start` moves it into the `Run`.
     task: run::Task,
-    /// Leader only: where the next look at containers and TTL nodes goes on.
+    /// Leader only: the path after which the scan of container and TTL znodes resumes.
     reaped: Vec<u8>,
 }
 
@@ -118,7 +117,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// The tree of a cluster that was just founded.
+    /// The tree of a new cluster.
     pub fn new() -> Tree {
         let mut tree = Tree::of(Store::founded(), 0);
         tree.settle();
@@ -148,7 +147,7 @@ impl Tree {
         self.zxid
     }
 
-    /// How many more sessions may be on their way out. Clients' commands queue behind them.
+    /// How many more session expiries may be proposed now. They are limited because client commands queue behind them.
     fn may_end(&self) -> usize {
         let mean = self.store.ephemeral_count() as usize / self.sessions.len().max(1);
         (ENDING_NODES / (mean + 1)).max(1).saturating_sub(self.ending)
@@ -160,24 +159,23 @@ impl Tree {
         [nodes.len(), self.store.ephemeral_count(), nodes.bytes(), self.sessions.len() as u64]
     }
 
-    /// For monitoring: by session, when it ends if nobody hears of it, in milliseconds of the cluster's clock. It is the
-    /// leader who knows.
+    /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on the leader.
     pub fn session_ends(&self) -> impl Iterator<Item = (u64, u64)> {
         let ids = session::ids(&self.store.tables[table::SESSIONS]);
         ids.filter_map(|id| Some((id, self.sessions.end_of(id)?.as_millis())))
     }
 
-    /// For monitoring: paths by session.
+    /// For monitoring: the ephemeral paths of each session.
     pub fn ephemerals(&self) -> impl Iterator<Item = (u64, impl Iterator<Item = &[u8]>)> {
         self.store.ephemeral_owners().map(|(session, own)| (session, own.iter().map(Vec::as_slice)))
     }
 
-    /// For monitoring, a slice at a time: sessions and their paths, behind one of them.
+    /// For monitoring: the ephemeral znodes after the given session and path, as (session, path).
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
         self.store.ephemerals_after(session, path)
     }
 
-    /// For the simulator's oracles: whether a session lives.
+    /// For the simulator's oracles: whether a session exists.
     pub fn has_session(&self, id: u64) -> bool {
         self.sessions.find(id).is_some()
     }
@@ -187,12 +185,12 @@ impl Tree {
         self.sessions.find(id).map(|session| session.since)
     }
 
-    /// For the simulator's oracles: which command wrote a node's data last.
+    /// For the simulator's oracles: the zxid of the last write to a znode's data.
     pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
         self.store.node(path).map(|node| node.head().mzxid as i64)
     }
 
-    /// For the simulator's oracles: an ephemeral's owner is alive.
+    /// For the simulator's oracles: checks that every ephemeral znode has a live session.
     pub fn audit(&self) -> Result<(), String> {
         match self.store.ephemeral_owners().find(|(session, _)| self.sessions.find(*session).is_none()) {
             None => Ok(()),

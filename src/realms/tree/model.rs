@@ -1,5 +1,5 @@
-//! The realm as simply as it can be said: every version of every node in a list, counts looked up where they are wanted, no
-//! tables, no numbers for lists of access. The simulator holds the real one against it.
+//! A simple model of the tree realm, with which the simulator checks the real one. It keeps every version of every znode,
+//! computes counts on demand, and uses neither tables nor ACL numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -18,18 +18,18 @@ use super::session::{Session, Sessions};
 use super::{Settings, multi, paths};
 use crate::Stamp;
 
-/// A node as one command left it.
+/// One version of a znode.
 #[derive(Clone)]
 pub struct Node {
     stat: Stat,
     data: Option<Rc<[u8]>>,
     list: Rc<[u8]>,
     kind: Kind,
-    /// Children that there have ever been.
+    /// The number of children ever created.
     created: u64,
 }
 
-/// What a watch is for.
+/// The target of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Watched {
     Data,
@@ -38,27 +38,27 @@ pub enum Watched {
     Below,
 }
 
-/// A change, as whoever watches is told.
+/// A watch event.
 #[derive(Debug)]
 pub struct Event {
     pub zxid: u64,
     pub what: u8,
     pub path: Rc<[u8]>,
-    /// Only who may read by this list is told.
+    /// The ACL that decides which clients receive the event.
     list: Rc<[u8]>,
 }
 
-/// What became of a client's command.
+/// The result of a client's command.
 pub struct Outcome {
     pub session: u64,
     pub kind: u8,
-    /// Of its record; `None`: for want of disk space the log has a stub in its place.
+    /// The hash of the request record, or `None` if the log has a stub because the disks were full.
     pub record: Option<u128>,
-    /// Behind the zxid: an error, and the body.
+    /// The reply without its zxid: the error code and the body.
     pub reply: Vec<u8>,
 }
 
-/// What a node was, each with the zxid since which it stands; `None`: there is no such node.
+/// A znode's versions, each with the zxid that wrote it. `None` marks a deletion.
 type Versions = Vec<(u64, Option<Rc<Node>>)>;
 
 pub struct Model {
@@ -66,22 +66,22 @@ pub struct Model {
     /// The root's path is empty.
     nodes: BTreeMap<Vec<u8>, Versions>,
     pub sessions: BTreeMap<u64, Session>,
-    /// Gives sessions their numbers.
+    /// Allocates session ids.
     numbers: Sessions,
     settings: Settings,
-    /// By what is watched and where.
+    /// All events, by watch target and path.
     events: BTreeMap<(Watched, Vec<u8>), Vec<Rc<Event>>>,
-    /// Of the command under way: its events, and the nodes that it has written.
+    /// The current command's events. `written` has the paths that it has changed.
     fresh: Vec<(Watched, Rc<Event>)>,
     written: BTreeSet<Vec<u8>>,
-    /// By their zxid.
+    /// The results of commands, by zxid.
     pub outcomes: BTreeMap<u64, Outcome>,
-    /// Containers and TTL nodes that went, and multis that failed.
+    /// The numbers of removed container and TTL znodes, and of failed multis.
     pub reaped: u64,
     pub failed: u64,
 }
 
-/// Who asks, and when.
+/// The caller and the time of a command.
 struct By<'a> {
     ids: Ids<'a>,
     session: u64,
@@ -94,7 +94,7 @@ fn key(path: &[u8]) -> &[u8] {
     if path == b"/" { b"" } else { path }
 }
 
-/// All that lies below a path is between these.
+/// The range that contains all descendants of a path.
 fn under(path: &[u8]) -> std::ops::Range<Vec<u8>> {
     [key(path), b"/"].concat()..[key(path), b"0"].concat()
 }
@@ -174,7 +174,7 @@ impl Model {
         self.at(path, u64::MAX).map(|node| Node::clone(node)).ok_or(code::NO_NODE)
     }
 
-    /// Paths that there are now, in order.
+    /// The paths of all existing znodes, in order.
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
         let lives =
             |versions: &[(u64, Option<Rc<Node>>)]| versions.last().is_some_and(|(_, node)| node.is_some());
@@ -194,7 +194,7 @@ impl Model {
         self.written.insert(key(path).into());
     }
 
-    /// What the command under way has made of a node.
+    /// Undoes the current command's change to a znode.
     fn take_back(&mut self, path: &[u8]) {
         if let Some(versions) = self.nodes.get_mut(path) {
             versions.pop_if(|(since, _)| *since == self.zxid);
@@ -206,7 +206,7 @@ impl Model {
         self.fresh.push((on, Rc::new(event)));
     }
 
-    /// The parent of a node that comes or goes, and those who watch its children.
+    /// Updates the parent of a created or deleted znode, and records the event for child watches.
     fn count_child(&mut self, path: &[u8], step: i32) {
         let above = paths::split(path).0;
         let mut parent = self.node(above).expect("a node has a parent");
@@ -219,7 +219,7 @@ impl Model {
         self.put(above, Some(parent));
     }
 
-    /// The command is through: its events count, and quotas show what they govern.
+    /// Finishes a command: publishes its events and updates quota usage.
     fn end(&mut self) {
         for (on, event) in std::mem::take(&mut self.fresh) {
             let mut tell = |on, path: &[u8]| {
@@ -236,7 +236,7 @@ impl Model {
             }
         }
         let written = std::mem::take(&mut self.written);
-        // A quota may just have been made.
+        // The written znode may itself be a new quota's stats znode.
         let governor = |path| quota::governed(path, quota::STATS).or_else(|| self.governor(path));
         let governed = written.iter().filter_map(|path| governor(path));
         let governed: BTreeSet<&[u8]> = governed.collect();
@@ -327,7 +327,7 @@ impl Model {
             }
             None => Err(code::SESSION_EXPIRED),
             Some(session) if session.owner != origin => Err(code::SESSION_MOVED),
-            // For want of disk space.
+            // The disks were full.
             Some(_) if refused > 0 => Err(code::SYSTEM_ERROR),
             Some(_) if i32::from(kind) == op::MULTI => Ok(self.multi(&by, record)),
             Some(_) => match Change::read(kind.into(), &mut Reader::new(record)) {
@@ -343,7 +343,7 @@ impl Model {
         self.outcomes.insert(self.zxid, Outcome { session, kind, record, reply });
     }
 
-    /// All of it or nothing. Whatever is taken back has this command's zxid.
+    /// Applies a multi atomically. A rollback removes the versions that have this command's zxid.
     fn multi(&mut self, by: &By<'_>, record: &[u8]) -> Vec<u8> {
         let parts = Parts::new(record).filter_map(|part| match part {
             Ok(Part::Change(change)) => Some(change),
@@ -376,7 +376,7 @@ impl Model {
         out
     }
 
-    /// `shown`: the operation that decides about the reply's form.
+    /// `shown` is the opcode that determines the format of the reply.
     fn change(&mut self, by: &By<'_>, change: &Change<'_>, shown: i32) -> Done {
         match change {
             Change::Create(create) => self.create(by, create, shown),
@@ -519,7 +519,7 @@ impl Model {
 
     // Reads.
 
-    /// The answer to a query by the state as it was: an error, and the body.
+    /// Answers a query from the state at `zxid`. Returns the error code and the body.
     pub fn read(&self, query: &[u8], zxid: u64) -> Vec<u8> {
         let mut out = code::OK.to_be_bytes().to_vec();
         match self.answer(query, zxid, &mut out) {
@@ -578,8 +578,8 @@ impl Model {
         Ok(Ok(()))
     }
 
-    /// What a watch that was set by this state is told when its client comes back; `exists`: there was no node then. Of a
-    /// node that these ids may not read it is told nothing, but that it is gone.
+    /// The event that a watch set at `since` receives when it is restored at `zxid`. `exists` marks a watch on a missing znode.
+    /// For a znode that `ids` may not read, only a deletion is reported.
     pub fn missed(&self, on: Watched, exists: bool, path: &[u8], since: u64, zxid: u64, ids: Ids<'_>) -> u8 {
         match (on, self.at(path, zxid)) {
             (_, Some(node)) if !acl::allows(&node.list, perm::READ, ids) => event::NONE,
@@ -593,7 +593,7 @@ impl Model {
         }
     }
 
-    /// All events there have been for whoever watches this.
+    /// All events so far for this watch target and path.
     pub fn events(&self, on: Watched, path: &[u8]) -> &[Rc<Event>] {
         self.events.get(&(on, path.into())).map_or(&[], |events| events)
     }

@@ -1,4 +1,4 @@
-//! Multi: all or nothing under one zxid, with the reference's shape of results.
+//! The multi operation: several changes applied atomically under one zxid, with ZooKeeper's result format.
 
 use quorate_base::planted::{self, Bug};
 
@@ -11,12 +11,12 @@ use super::quota;
 use super::run::Task;
 use crate::Effects;
 
-/// One under way.
+/// The progress of a multi.
 pub struct Multi {
-    /// Bytes of its record that are carried out, and parts in them.
+    /// The number of record bytes already executed. `count` is the number of parts in them.
     done: usize,
     count: i32,
-    /// Which part failed, with what, and its path.
+    /// The index, error code and path of the part that failed.
     failed: Option<(i32, i32, Vec<u8>)>,
     /// Where results and changes begin.
     results: usize,
@@ -24,7 +24,7 @@ pub struct Multi {
 }
 
 impl Tree {
-    /// The reply's header says Ok even if the multi failed: its results tell.
+    /// Starts a multi. The reply header says OK even if a part fails. The results carry the errors.
     pub fn multi(&mut self, record: &[u8], effects: &mut Effects) {
         effects.reply.put_i64(self.zxid as i64);
         if Parts::check(record) != Ok(false) {
@@ -36,7 +36,7 @@ impl Tree {
         self.task = Task::Multi(Multi { done: 0, count: 0, failed: None, results, events });
     }
 
-    /// As many parts as a turn may do. True: it is through.
+    /// Executes as many parts as the turn allows. Returns true when the multi has finished.
     pub(super) fn multi_on(
         &mut self,
         request: &Request<'_>,
@@ -46,7 +46,7 @@ impl Tree {
     ) -> bool {
         let mut parts = Parts::new(&record[multi.done..]);
         while multi.failed.is_none() {
-            // A part sees what the one before it has made of the quotas.
+            // Finish counting quota usage first, so that each part sees the effect of the previous one.
             if self.store.is_tired() || !quota::count_on(&mut self.store) {
                 return false;
             }
@@ -75,7 +75,7 @@ impl Tree {
             }
             effects.reply.truncate(multi.results);
             if err == code::MARSHALLING_ERROR {
-                // The reference stumbles in the midst of it, and tells nothing of the parts.
+                // ZooKeeper fails the whole request in this case, without results for the parts.
                 effects.reply.truncate(multi.results - 4);
                 effects.reply.put_i32(err);
                 return true;
@@ -97,10 +97,10 @@ impl Tree {
     }
 }
 
-/// The type of a successful result: every create but the plain one shows a Stat.
+/// The type code of a successful result. Every create except the plain one returns a Stat.
 pub fn code_of(change: &Change<'_>) -> i32 {
     match change {
-        // A container or TTL node asked for by its flags answers like one asked for by its operation.
+        // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.
         Change::Create(create) if create.op == op::CREATE && create.flags < 4 => op::CREATE,
         Change::Create(_) => op::CREATE2,
         Change::Delete(_) => op::DELETE,

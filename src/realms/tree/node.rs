@@ -1,4 +1,4 @@
-//! A znode as it lies in the store.
+//! The stored record of a znode.
 //!
 //! ```text
 //!  0 kind u8 | 1 null u8 | 2 zero u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
@@ -6,9 +6,9 @@
 //! 68 ephemeral: session u64; TTL: milliseconds u64, cluster time of the last write u64
 //!    data
 //! ```
-//! Numbers are little-endian. `created` counts the children ever created: it numbers sequential names, and with
-//! `children` gives the cversion that clients see. It has 64 bits, so names grow wider where the reference's
-//! counter turns negative and then sticks.
+//! Numbers are little-endian. `created` counts the children ever created. It supplies the suffix of sequential names and, with
+//! `children`, the cversion that clients see. It has 64 bits, so suffixes grow longer where ZooKeeper's 32-bit counter would
+//! overflow.
 
 use quorate_base::Nanos;
 
@@ -16,16 +16,16 @@ use super::jute::Stat;
 
 const FIXED: usize = 68;
 
-/// What a node lives by. The store keeps the number.
+/// The lifetime of a znode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Until somebody deletes it.
+    /// Exists until a client deletes it.
     Plain,
-    /// As long as a session.
+    /// Exists until its session ends.
     Ephemeral { session: u64 },
-    /// Until its last child has gone.
+    /// Removed after its last child is deleted.
     Container,
-    /// Until it has had neither child nor write for so long.
+    /// Removed if it has no children and has not been written for `ms` milliseconds.
     Ttl { ms: u64, written: Nanos },
 }
 
@@ -43,11 +43,11 @@ impl Kind {
 #[derive(Clone, Copy)]
 pub struct Node<'a>(&'a [u8]);
 
-/// The fields of a record but its data, for changing them.
+/// A mutable copy of a record's fields, without the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub kind: Kind,
-    /// The list's number in the table of lists.
+    /// The number of the znode's ACL in the ACL table.
     pub acl: u32,
     pub czxid: u64,
     pub mzxid: u64,
@@ -67,7 +67,7 @@ impl<'a> Node<'a> {
         Node(record)
     }
 
-    /// As `new`, for records that came with a snapshot.
+    /// Like `new`, but validates the record. Used for records from a snapshot.
     pub fn checked(record: &'a [u8]) -> Option<Node<'a>> {
         let tail = match record.first()? {
             0 | 2 => 0,
@@ -149,7 +149,7 @@ impl Head {
         }
     }
 
-    /// Replaces what `out` holds by the record.
+    /// Encodes the record into `out`, replacing its contents.
     pub fn write(&self, data: Option<&[u8]>, out: &mut Vec<u8>) {
         out.clear();
         let mut fixed = [0; FIXED];

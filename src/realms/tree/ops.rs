@@ -9,7 +9,7 @@ macro_rules! ops {
         pub mod op {
             $($(#[$doc])* pub const $name: i32 = $code;)*
 
-            /// Each with the name that clients know it by.
+            /// Every code with its name in ZooKeeper's API.
             pub const ALL: &[(i32, &str)] = &[$(($code, $text),)*];
 
             pub fn name(code: i32) -> &'static str {
@@ -50,40 +50,40 @@ ops! {
     ADD_WATCH = 106 "addWatch",
     WHO_AM_I = 107 "whoAmI",
     CLOSE_SESSION = -11 "closeSession",
-    /// Never asked for by this code: a handshake does it.
+    /// Clients never send this code. They open sessions with a handshake.
     OPEN_SESSION = -10 "createSession",
     /// Ends a multi; the type of a failed result in its reply.
     ERROR = -1 "error",
 }
 
-/// Kinds of commands that no client can express: the server makes them. Client operations use their own code.
+/// The kinds of commands that only the server generates. Client operations use their opcode as the kind.
 pub mod kind {
     /// Payload: timeout in ms, i32. The reply is the new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
     /// A session moves to the envelope's origin. Payload: session id, timeout in ms.
     pub const ATTACH_SESSION: u8 = 201;
-    /// The client says goodbye. No payload; the session is the envelope's.
+    /// Closes the envelope's session at its client's request. No payload.
     pub const CLOSE_SESSION: u8 = 202;
-    /// The leader saw no life in a session. Payload: session id, i64.
+    /// Expires a session that has timed out on the leader. Payload: session id, i64.
     pub const EXPIRE_SESSION: u8 = 203;
-    /// A container or TTL node is due. Payload: path.
+    /// Removes a container or TTL znode that is due. Payload: path.
     pub const REAP: u8 = 204;
     /// The text of `/zookeeper/config`, after a change of the cluster's members. Payload: the text without its
     /// last line, which `apply` adds.
     pub const CONFIG: u8 = 205;
-    /// What all replicas must agree on. Payload: `Settings` as a byte.
+    /// Changes the realm's settings. Payload: `Settings` as a byte.
     pub const SETTINGS: u8 = 206;
-    /// Where the origin's node takes clients, for `/zookeeper/config`. Payload: the address as text.
+    /// Announces the client address of the origin's node for `/zookeeper/config`. Payload: the address as text.
     pub const ANNOUNCE: u8 = 207;
-    /// The envelope's session, which only its server knew, is everybody's from now on. Payload: timeout in ms, i32.
+    /// Upgrades the envelope's local session to a replicated one. Payload: timeout in ms, i32.
     pub const RAISE_SESSION: u8 = 208;
 }
 
 /// Error codes of the protocol.
 pub mod code {
     pub const OK: i32 = 0;
-    /// There is no code for a full disk. This one all clients know, and none tries again by itself: kazoo ends its
-    /// connection at any that is newer than it, the quota's among them, and so do old Java clients.
+    /// Also reports a full disk, which has no code of its own. All clients know this code, and none retries it automatically.
+    /// kazoo and old Java clients disconnect on codes that they do not know, such as `QUOTA_EXCEEDED`.
     pub const SYSTEM_ERROR: i32 = -1;
     pub const RUNTIME_INCONSISTENCY: i32 = -2;
     pub const MARSHALLING_ERROR: i32 = -5;
@@ -126,11 +126,11 @@ pub fn adds(kind: u8, payload: &[u8]) -> bool {
 /// All forms of create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Create<'a> {
-    /// The operation's code: it decides about the reply's form.
+    /// The opcode, which determines the format of the reply.
     pub op: i32,
     pub path: Option<&'a [u8]>,
     pub data: Option<&'a [u8]>,
-    /// The vector as it came; `None` is null.
+    /// The encoded ACL vector, or `None` for null.
     pub acl: Option<&'a [u8]>,
     pub flags: i32,
     /// -1 unless given.
@@ -250,12 +250,12 @@ impl<'a> Parts<'a> {
         Parts { reader: Reader::new(record), reads: None, over: false }
     }
 
-    /// What is not looked at yet: `new` goes on there.
+    /// The unread bytes. Pass them to `new` to resume.
     pub fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
 
-    /// Checks a whole multi before any of it has an effect. True: it only reads.
+    /// Validates a whole multi before any part is executed. Returns true if it contains only reads.
     pub fn check(record: &'a [u8]) -> Result<bool> {
         let mut parts = Parts::new(record);
         for part in &mut parts {
@@ -276,7 +276,7 @@ impl<'a> Parts<'a> {
             op::GET_CHILDREN => Part::GetChildren(Watched::read(&mut self.reader)?),
             op::SET_ACL => return Err(Malformed::Multi(code)),
             _ => match Change::read(code, &mut self.reader)?.ok_or(Malformed::Multi(code))? {
-                // The reference turns these away while it still decodes.
+                // ZooKeeper rejects these during decoding.
                 Change::Create(create)
                     if create.op != op::CREATE_TTL
                         && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>

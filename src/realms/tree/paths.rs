@@ -1,11 +1,11 @@
-//! Paths: which are legal, and how they lie in the store.
+//! Validates paths and converts them to table keys.
 //!
-//! A node's key is its parent's path, a zero byte, its name; the root's parent is the empty path. No path holds
-//! a zero byte, so the key is unique, one node's children are neighbours, and all that lies below a node is two
-//! runs of keys: its children, and what begins with its path and a slash.
+//! A znode's key is its parent's path, a zero byte, and its name. The root's parent is the empty path. Paths contain no zero
+//! bytes, so keys are unique and siblings are adjacent. A znode's descendants form two ranges of keys: its children, and the keys
+//! that start with its path and a slash.
 
-/// Fills `key` with the key of a path that begins with a slash or is empty: as long as the path, the last slash
-/// turned to zero. The root's, one zero byte, stands in front of all.
+/// Writes the key of a path, which must be empty or start with a slash. The key is the path with its last slash replaced by a
+/// zero byte. The root's key is a single zero byte and sorts first.
 pub fn fill_key(path: &[u8], key: &mut [u8]) {
     if let Some(slash) = path.iter().rposition(|&b| b == b'/') {
         key.copy_from_slice(path);
@@ -15,8 +15,7 @@ pub fn fill_key(path: &[u8], key: &mut [u8]) {
     }
 }
 
-/// Parent path without the closing slash, and name: "/a/b" gives "/a" and "b", "/a" gives "" and "a", and the
-/// root, "/" or empty, gives twice nothing.
+/// Splits a path into parent and name. "/a/b" gives "/a" and "b", and "/a" gives "" and "a". The root gives two empty strings.
 pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|&b| b == b'/') {
         Some(at) => (&path[..at], &path[at + 1..]),
@@ -33,17 +32,17 @@ pub fn path_of(key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&key[at + 1..]);
 }
 
-/// A path as the reference's tree knows it: the root is "" there, and "/" too.
+/// ZooKeeper accepts both "" and "/" for the root.
 pub fn is_root(path: &[u8]) -> bool {
     path.is_empty() || path == b"/"
 }
 
-/// Nodes that the server made and needs.
+/// Whether this is a built-in znode, which clients cannot delete.
 pub fn is_special(path: &[u8]) -> bool {
     matches!(path, b"/" | b"/zookeeper" | b"/zookeeper/quota" | b"/zookeeper/config")
 }
 
-/// The rules for the path of a node to be written.
+/// Whether a write may use this path.
 pub fn is_valid(path: &[u8]) -> bool {
     if path == b"/" {
         return true;
@@ -63,7 +62,7 @@ fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
-/// The reference judges UTF-16 units, so all that needs two of them falls into the surrogates' range.
+/// ZooKeeper checks UTF-16 code units, so it rejects every character that needs a surrogate pair.
 fn is_allowed(c: char) -> bool {
     !matches!(c as u32, 0..=0x1f | 0x7f..=0x9f | 0xd800..=0xf8ff | 0xfff0..)
 }

@@ -1,5 +1,5 @@
-//! The tree as it was at one moment, for reads that are more than a turn's work: they are answered at leisure, on any thread,
-//! and writes go on meanwhile. Making one costs next to nothing; a write behind it copies the pages that it touches.
+//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read it while writes continue. It is
+//! cheap to create, but later writes must copy the pages that they touch.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::{Flow, Mark};
 
 pub struct Picture {
     tree: Tree,
-    /// Records that a turn looks at.
+    /// The most records that one turn visits.
     visits: usize,
 }
 
@@ -26,7 +26,7 @@ impl fmt::Debug for Picture {
 }
 
 impl Tree {
-    /// To answer this query from. `None`: what it looks at lies in no table.
+    /// A picture for answering this query, or `None` if its operation cannot run on a picture.
     pub fn picture(&self, query: &[u8], visits: usize) -> Option<Arc<Picture>> {
         let (_, rest) = Ids::take(query.get(8..)?)?;
         match Reader::new(rest).i32().ok()? {
@@ -39,20 +39,20 @@ impl Tree {
 }
 
 impl Tree {
-    /// To look around in, whatever the lists of the nodes allow.
+    /// A picture for the admin pages, which ignore ACLs.
     pub fn look(&self) -> Picture {
         Picture { tree: Tree::of(self.store.view(), self.zxid), visits: 0 }
     }
 }
 
 impl Picture {
-    /// A node and its list.
+    /// A znode and its ACL.
     pub fn node(&self, path: &[u8]) -> Option<(Node<'_>, &[u8])> {
         let node = self.tree.store.node(path)?;
         Some((node, self.tree.store.acl_list(node.acl())))
     }
 
-    /// The children of a node behind this name, in order, until `each` says false.
+    /// Visits a znode's children after the name `after`, in order, until `each` returns false.
     pub fn children(&self, path: &[u8], after: &[u8], each: impl FnMut(&[u8], Node<'_>) -> bool) {
         self.tree.store.children_after(path, after, each);
     }
@@ -61,7 +61,7 @@ impl Picture {
         Session::open(self.tree.store.tables[table::SESSIONS].get(&id.to_be_bytes())?)
     }
 
-    /// All of them, in the order of their ids, and how many there are.
+    /// The number of sessions, and their ids in order.
     pub fn sessions(&self) -> (u64, impl Iterator<Item = u64>) {
         let sessions = &self.tree.store.tables[table::SESSIONS];
         (sessions.len(), session::ids(sessions))
@@ -71,7 +71,7 @@ impl Picture {
         self.tree.zxid
     }
 
-    /// A turn's share of the answer: see `Realm::read_on`.
+    /// Works on the answer for one turn. See `Realm::read_on`.
     pub fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         mark.visits = self.visits;
         self.tree.answer(query, mark, out)

@@ -39,7 +39,7 @@ impl Track {
         track
     }
 
-    /// Count first, bytes second, and the odd "=": older readers need it so.
+    /// Older readers need this exact format: count first, bytes second, and an extra "=" before the hard limits.
     fn text(&self) -> Vec<u8> {
         let mut text = format!("count={},bytes={}", self.count, self.bytes);
         if self.bytes_hard != -1 || self.count_hard != -1 {
@@ -54,7 +54,7 @@ impl Track {
     }
 }
 
-/// The path whose limits this node holds. A quota on the root is not known.
+/// If `node` is a limits znode, returns the path that it limits. The root cannot have a quota.
 pub fn limited_path(node: &[u8]) -> Option<&[u8]> {
     governed(node, LIMITS)
 }
@@ -83,7 +83,7 @@ fn nearest<'a>(store: &Store, path: &'a [u8]) -> Option<&'a [u8]> {
     None
 }
 
-/// Whether the hard limits in force leave room for so much more under `path`.
+/// Checks that the hard limits allow adding `bytes` bytes and `count` znodes at `path`.
 pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i32> {
     let Some(prefix) = nearest(store, path) else { return Ok(()) };
     let track = |name| store.node(&beside(prefix, name)).map(|n| Track::parse(n.data().unwrap_or_default()));
@@ -95,15 +95,15 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     Ok(())
 }
 
-/// Usage that is worked out, since its node was made just now.
+/// The initial count of a quota's usage, which starts when its stats znode is created.
 pub struct Counting {
     stats: Vec<u8>,
-    /// What that node holds itself.
+    /// The size of the stats znode's own data.
     bytes: i64,
     place: Resume,
 }
 
-/// Goes on with that, before anything else changes. False: it wants another turn.
+/// Continues the initial count, which must finish before any other change. Returns false if it needs another turn.
 pub fn count_on(store: &mut Store) -> bool {
     let Some(mut counting) = store.counting.take() else { return true };
     let governed = governed(&counting.stats, STATS).expect("only such nodes are counted for");
@@ -122,8 +122,8 @@ pub fn count_on(store: &mut Store) -> bool {
     true
 }
 
-/// Keeps usage right after a change at `path`, and has it worked out when its node is made. The stats node shows no
-/// trace of this in its Stat, and nobody is told.
+/// Updates quota usage after a change at `path`, or starts the initial count for a new stats znode. Updates change no version or
+/// zxid of the stats znode, and fire no watches.
 pub fn account(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     if count > 0 && governed(path, STATS).is_some() {
         store.counting = Some(Counting { stats: path.to_vec(), bytes, place: Resume::default() });

@@ -1,11 +1,11 @@
-//! Queries: a client's read, answered from the state as it is.
+//! Answers clients' reads from the current state.
 //!
 //! ```text
 //! query  = session u64, ids (`Ids`), operation i32, the client's record
 //! answer = zxid i64, err i32, body
 //! ```
-//! The answer to setWatches is for the door: one byte per path in the record's order, the type of the event
-//! that it has missed or 0. A refusal for want of permission names its path (`acl::note`).
+//! The answer to `setWatches` is meant for the door. It has one byte per path, in the order of the record: the type of the missed
+//! event, or 0. A `NO_AUTH` answer includes the denied path (see `acl::note`).
 
 use super::acl::{self, Ids, perm};
 use super::jute::{Malformed, Reader, Write, strings};
@@ -25,26 +25,26 @@ pub mod event {
     pub const CHILDREN_CHANGED: u8 = 4;
 }
 
-/// Operations of the door's own: no client can ask for them, as their codes are not passed on.
+/// The door's internal queries. The door never accepts these codes from clients.
 pub mod own {
     /// Numbers for monitoring: znodes, ephemerals, bytes, sessions, each u64.
     pub const FACTS: i32 = 1001;
     /// Sessions and their ephemerals, as the `dump` word shows them.
     pub const DUMP: i32 = 1002;
-    /// `/zookeeper/config`, for who wants to change it: whether he may (a bool), its data and its Stat.
+    /// Reads `/zookeeper/config` for a `reconfig`: the client's write permission (a bool), the data and the Stat.
     pub const CONFIG: i32 = 1003;
 }
 
-/// What a query costs besides what it finds.
+/// The fixed cost of a query, in visits.
 const READ_VISITS: usize = 2;
 
-/// Bytes of an answer at most: no client takes so much, and no connection has so much room.
+/// The maximum size of an answer. It exceeds the limits of clients and of a connection's output buffer.
 const ANSWER_MAX: usize = 32 << 20;
 
 /// A query, before it is encoded.
 pub struct Query<'a> {
     pub session: u64,
-    /// As `OwnIds::bytes` gives them.
+    /// The result of `OwnIds::bytes`.
     pub ids: &'a [u8],
     pub code: i32,
     pub record: &'a [u8],
@@ -59,7 +59,7 @@ impl Query<'_> {
     }
 }
 
-/// An error for the reply, or what was wrong with the record.
+/// Why a query failed: an error code, or a malformed record.
 enum Refusal {
     Code(i32),
     Malformed,
@@ -101,7 +101,7 @@ impl Tree {
         out.truncate(start + 8);
         out.put_i32(refusal);
         if refusal == code::NO_AUTH {
-            // Behind session, ids and code, all records that can be refused begin with their path.
+            // Every record that can be denied starts with its path, after the session, the ids and the opcode.
             let record = query.get(8..).and_then(Ids::take).and_then(|(_, rest)| rest.get(4..));
             let path = record.and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::note(path.unwrap_or_default(), out);
@@ -109,7 +109,7 @@ impl Tree {
         Flow::Done
     }
 
-    /// What may be long goes on at `mark`'s place. The answer begins at `start`.
+    /// Runs a query, or resumes it from `mark`. Its answer begins at offset `start` of `out`.
     fn try_answer(
         &self,
         query: &[u8],
@@ -161,7 +161,7 @@ impl Tree {
                 if !self.store.below(path, place, &mut mark.visits) {
                     return Ok(Flow::Again);
                 }
-                // The root written as nothing: what lies below it is all that begins with "/", itself included.
+                // For the empty path, the count covers every path that starts with "/", including the root.
                 let itself = u64::from(path.is_empty());
                 out.put_i32((place.count + itself) as i32);
             }
@@ -205,7 +205,7 @@ impl Tree {
         Ok(())
     }
 
-    /// `None`: more are left.
+    /// Appends the children's names. Returns the znode when finished, or `None` if it needs another turn.
     fn get_children(
         &self,
         path: &[u8],
@@ -235,7 +235,7 @@ impl Tree {
         Ok(())
     }
 
-    /// False: there is more of it.
+    /// Returns false if it needs another turn.
     fn multi_read(
         &self,
         record: &[u8],
@@ -295,7 +295,7 @@ impl Tree {
         Ok(true)
     }
 
-    /// False: there are more.
+    /// Returns false if it needs another turn.
     fn get_ephemerals(
         &self,
         session: u64,
@@ -325,8 +325,8 @@ impl Tree {
         true
     }
 
-    /// What the watches of a returning client have missed since its last zxid. As for events that come later, nobody is
-    /// told of a node that he may not read.
+    /// Finds the events that a reconnected client's watches have missed since its last zxid. Like live events, these are
+    /// suppressed for znodes that the client may not read.
     fn missed(&self, code: i32, reader: &mut Reader<'_>, ids: Ids<'_>, out: &mut Vec<u8>) -> Answer {
         let since = reader.i64()?;
         let (data, exist, child) =
@@ -383,7 +383,7 @@ impl Tree {
     }
 }
 
-/// The path of a read; the reference stumbles over null.
+/// The path of a read. As in ZooKeeper, a null path is a marshalling error.
 fn path_of<'a>(read: Watched<'a>) -> Result<&'a [u8], Refusal> {
     let path = read.path.ok_or(Refusal::Malformed)?;
     debug_assert!(paths::is_root(path) || !path.is_empty());

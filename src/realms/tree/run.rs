@@ -1,4 +1,4 @@
-//! Commands that are more than one turn's work. What one has done so far nobody sees: queries wait for its end.
+//! Commands that take more than one turn. Queries wait until such a command has finished, so they never see its partial result.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +11,24 @@ use super::multi::Multi;
 use super::{Tree, paths, quota};
 use crate::{Effects, Stamp};
 
-/// A command under way.
+/// A command in progress.
 #[derive(Default)]
 pub struct Run {
-    /// Where its reply and its changes begin.
+    /// The offsets at which the command's reply and changes begin.
     pub reply: usize,
     pub changes: usize,
-    /// It has a zxid of its own.
+    /// The command has taken a zxid.
     pub counted: bool,
     pub task: Task,
 }
 
-/// What is left of it.
+/// The remaining work of a command.
 #[derive(Default)]
 pub enum Task {
-    /// At most a count for a quota, and lists that nobody uses any more.
+    /// Only the final steps remain: counting quota usage and removing unused ACLs.
     #[default]
     Rest,
-    /// Ephemerals of a session that is over.
+    /// Deleting the ephemeral znodes of an ended session.
     End {
         session: u64,
         own: BTreeSet<Vec<u8>>,
@@ -37,7 +37,7 @@ pub enum Task {
 }
 
 impl Tree {
-    /// As much as a turn may do. True: that was all.
+    /// Works on the task for one turn. Returns true when it has finished.
     pub(super) fn go_on(
         &mut self,
         at: &Stamp,
@@ -60,7 +60,7 @@ impl Tree {
         through && quota::count_on(&mut self.store) && self.store.sweep()
     }
 
-    /// Ends a session; `go_on` takes its ephemerals along. Both are one command.
+    /// Ends a session. `go_on` deletes its ephemeral znodes as part of the same command.
     pub(super) fn end_session(&mut self, session: u64) {
         if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session)
             && !planted::is(Bug::KeepEphemerals)
@@ -74,7 +74,7 @@ impl Tree {
             if self.store.is_tired() {
                 return false;
             }
-            // Siblings stand together: their parent is written once for all of them.
+            // Update the parent once for each run of siblings.
             let above = paths::split(first).0.to_vec();
             let mut parent = self.head(&above).expect("a node has a parent");
             parent.pzxid = parent.pzxid.max(self.zxid);

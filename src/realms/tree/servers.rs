@@ -1,7 +1,7 @@
-//! Servers as ZooKeeper writes them: in `zoo.cfg`, in `/zookeeper/config` and in a `reconfig`.
+//! Parses ZooKeeper's server lines, which appear in `zoo.cfg`, `/zookeeper/config` and `reconfig` requests.
 //!
-//! `server.ID=HOST:QUORUM:ELECTION[:ROLE][;[CLIENT_HOST:]CLIENT_PORT]`; of several addresses, with `|` between them, the first
-//! counts. Here one port serves the quorum and elections.
+//! The format is `server.ID=HOST:QUORUM:ELECTION[:ROLE][;[CLIENT_HOST:]CLIENT_PORT]`. If `|` separates several addresses, only
+//! the first is used. quorate uses the quorum port for elections, too.
 
 use quorate_base::{Member, NodeId};
 
@@ -9,19 +9,19 @@ use quorate_base::{Member, NodeId};
 pub struct Server {
     pub id: NodeId,
     pub host: String,
-    /// Of the quorum.
+    /// The quorum port.
     pub port: u16,
-    /// Observers do not.
+    /// False for an observer.
     pub votes: bool,
-    /// Where it takes clients.
+    /// The host and port for clients.
     pub client: Option<(String, u16)>,
 }
 
-/// Stands for all addresses of a host.
+/// The wildcard address.
 const ANYWHERE: &str = "0.0.0.0";
 
 impl Server {
-    /// `key`: what stands before the first `=`, such as `server.5`. The error says what is wrong with it.
+    /// Parses one line. `key` is the text before the first `=`, such as `server.5`.
     pub fn read(key: &str, value: &str) -> Result<Server, String> {
         let bad = |what: &str| format!("{key}={value}: {what}");
         let id = key.rsplit('.').next().and_then(|id| id.trim().parse::<u8>().ok()).filter(|id| *id > 0);
@@ -59,13 +59,13 @@ impl Server {
         }
     }
 
-    /// Of its peer port.
+    /// The peer address, as `host:port`.
     pub fn address(&self) -> String {
         let Server { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// It names no host: the file's own.
+    /// Whether the host is a wildcard address, which in `zoo.cfg` marks the server that owns the file.
     pub fn is_anywhere(&self) -> bool {
         self.host == ANYWHERE || self.host == "::"
     }

@@ -1,4 +1,4 @@
-//! Sessions: who they are is replicated, when they were last heard from is the leader's soft knowledge.
+//! ZooKeeper sessions. Their ids, owners and timeouts are replicated. Only the leader tracks their heartbeats.
 
 use std::ops::Bound;
 
@@ -6,34 +6,34 @@ use quorate_base::{Nanos, NodeId, Origin};
 use quorate_state::timers::ById;
 use quorate_state::{Table, Timers};
 
-/// What is replicated of a session: timeout u32, owner u64, cluster time of its last handshake u64, little-endian,
-/// under its id u64, big-endian.
+/// The replicated part of a session. The key is its id (u64, big-endian). The value is `timeout_ms` u32, `owner` u64 and `since`
+/// u64, little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     pub timeout_ms: u32,
-    /// The edge that may speak for it.
+    /// The only edge that may write for the session.
     pub owner: Origin,
-    /// Cluster time of its last handshake: it does not run out within its timeout after that.
+    /// The cluster time of the last handshake. The session cannot expire within one timeout of it.
     pub since: Nanos,
 }
 
-/// Bytes of that record.
+/// The size of an encoded `Session`.
 const RECORD: usize = 20;
 
-/// All sessions in a form that a command finds quickly; the table of the realm holds the same.
+/// An in-memory copy of the session table, for fast lookups.
 #[derive(Default)]
 pub struct Sessions {
     live: ById<Session>,
     timers: Timers,
-    /// The id given last, 0 before the first.
+    /// The last id allocated, or 0.
     pub last_id: u64,
 }
 
-/// No session's id has this top byte: the reference marks TTL nodes with it.
+/// No session id has this top byte, because ZooKeeper marks TTL znodes with it.
 const TTL_MARK: u8 = 0xff;
 
 impl Sessions {
-    /// What a table holds; its values are the realm's own. `None`: one of them cannot be.
+    /// Loads the sessions from their table. Returns `None` if a record is malformed.
     pub fn of(table: &Table) -> Option<Sessions> {
         let mut sessions = Sessions::default();
         for (key, value) in table.ascend(Bound::Unbounded) {
@@ -57,19 +57,19 @@ impl Sessions {
         self.live.get(&id).copied()
     }
 
-    /// An id for a new session of this owner. The lower seven bytes count on from the wall clock at the first
-    /// one, so that ids of a cluster founded anew do not meet clients of the old one.
+    /// Allocates a session id. The low seven bytes are a counter that starts from the wall clock, so that a recreated cluster
+    /// does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
         const LOW: u64 = (1 << 56) - 1;
         let count = if self.last_id == 0 { (wall_ms << 16) & LOW } else { (self.last_id + 1) & LOW };
-        // The count alone tells sessions apart; the top byte only says where one was born.
+        // The counter alone makes ids unique. The top byte only shows which node opened the session.
         let NodeId(node) = owner.node();
         let node = if node == TTL_MARK { 0 } else { node };
         self.last_id = u64::from(node) << 56 | count.max(1);
         self.last_id
     }
 
-    /// A new session, or a new owner or timeout for an old one: its time starts in full.
+    /// Adds or updates a session, and restarts its timer.
     pub fn put(&mut self, table: &mut Table, id: u64, session: Session) {
         let mut record = [0; RECORD];
         record[..4].copy_from_slice(&session.timeout_ms.to_le_bytes());
@@ -80,7 +80,7 @@ impl Sessions {
         self.timers.set(id, session.span(), session.since);
     }
 
-    /// False: it was gone already.
+    /// Removes a session. Returns false if it did not exist.
     pub fn close(&mut self, table: &mut Table, id: u64) -> bool {
         self.timers.remove(id);
         table.remove(&id.to_be_bytes());
@@ -99,7 +99,7 @@ impl Sessions {
         self.timers.due(now, limit, expire);
     }
 
-    /// As its leader sees it.
+    /// The session's expiry time. Valid only on the leader.
     pub fn end_of(&self, id: u64) -> Option<Nanos> {
         self.timers.left(id, Nanos(0))
     }
@@ -110,7 +110,7 @@ impl Sessions {
 }
 
 impl Session {
-    /// `None`: it is no record of one.
+    /// Decodes a record, or returns `None` if it is malformed.
     pub fn open(record: &[u8]) -> Option<Session> {
         let record: &[u8; RECORD] = record.try_into().ok()?;
         let u64_at = |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("eight bytes"));
@@ -122,7 +122,7 @@ impl Session {
         })
     }
 
-    /// It may have run out by this cluster time, for all that the log knows.
+    /// Whether a full timeout has passed since the last handshake.
     pub fn may_end(&self, now: Nanos) -> bool {
         now >= self.since.plus(self.span())
     }

@@ -1,7 +1,7 @@
-//! The tables of the realm, what is derived from them, and the way back out of a failed multi.
+//! The tree's tables, the indexes derived from them, and the undo log for multis.
 //!
-//! All that replicas agree on lies in tables. Which session owns which ephemerals, which nodes may one day be
-//! reaped, which paths have quotas and which number a list has are worked out from them, and again after a load.
+//! All replicated state is in the tables. The indexes of ephemeral znodes, container and TTL znodes, quotas and ACL numbers are
+//! derived, and are rebuilt after a snapshot is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -14,19 +14,19 @@ use super::node::{Head, Kind, Node};
 use super::{acl, paths, quota};
 use crate::{BYTES_PER_VISIT, Resume};
 
-/// Lists that need no table: nearly every node has the first.
+/// Built-in ACL numbers, which need no table entry. Nearly every znode has the first.
 pub const OPEN_ACL: u32 = 0;
 const READ_ONLY_ACL: u32 = 1;
 const FIRST_OWN_ACL: u32 = 2;
 
-/// Bytes of a path at most: the store's bound for keys.
+/// The maximum length of a path, which is the tables' limit for keys.
 pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
 
-/// Places of the realm's tables.
+/// The indexes of the realm's tables.
 pub mod table {
-    /// Key of a path to record of a node.
+    /// Maps the key of a path to the znode's record.
     pub const NODES: usize = 0;
-    /// Number of a list (u32, big-endian) to how many nodes use it (u64, little-endian) and the list.
+    /// Maps an ACL's number (u32, big-endian) to its reference count (u64, little-endian) and the ACL.
     pub const ACLS: usize = 1;
     /// See `session`.
     pub const SESSIONS: usize = 2;
@@ -45,21 +45,21 @@ pub struct Store {
     ephemeral_count: u64,
     /// Paths of containers and TTL nodes.
     mortals: BTreeSet<Vec<u8>>,
-    /// Paths under a quota.
+    /// The paths that have a quota.
     quotas: BTreeSet<Vec<u8>>,
     acl_numbers: BTreeMap<Vec<u8>, u32>,
-    /// Lists that nobody used any more at some point of this command.
+    /// ACLs whose reference count was 0 at some point during this command.
     unused: Vec<u32>,
-    /// While a multi is under way: what it has changed, as it was before.
+    /// During a multi: the previous record of each key that it has changed.
     undo: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     /// A quota's usage that is being counted.
     pub counting: Option<quota::Counting>,
     record: Vec<u8>,
-    /// What is left of the turn, in records written. Atomic since pictures are shared; only one thread spends.
+    /// The turn's remaining budget, in records written. Atomic only because pictures are shared between threads.
     left: AtomicUsize,
 }
 
-/// Records that one turn may write, others' work in proportion: half a millisecond.
+/// The budget of one turn, in records written: about half a millisecond. Other work is charged in proportion.
 const WRITES: usize = 400;
 
 /// Calls `f` with the key of a path, without touching the heap for ordinary paths.
@@ -97,18 +97,18 @@ impl Store {
         store.put(b"/", &head(OPEN_ACL, 1), Some(b""));
         store.put(b"/zookeeper", &head(OPEN_ACL, 2), Some(b""));
         store.put(b"/zookeeper/quota", &head(OPEN_ACL, 0), Some(b""));
-        // Empty as long as there is one node; `kind::CONFIG` fills it.
+        // Stays empty in a cluster of one. Otherwise `kind::CONFIG` fills it.
         let config = Head { aversion: -1, ..head(READ_ONLY_ACL, 0) };
         store.put(b"/zookeeper/config", &config, Some(b""));
         store
     }
 
-    /// The tables as they are now, for reading: nothing that is derived from them.
+    /// A read-only view of the tables, without the derived indexes.
     pub fn view(&self) -> Store {
         Store { tables: self.tables.each_ref().map(Table::view), ..Store::default() }
     }
 
-    /// The node of a path as clients write it; malformed paths name no node.
+    /// Looks up a znode by path. Returns `None` for a malformed path, too.
     pub fn node(&self, path: &[u8]) -> Option<Node<'_>> {
         if path.len() > PATH_MAX || path.first().is_some_and(|&b| b != b'/') {
             return None;
@@ -124,7 +124,7 @@ impl Store {
         }
     }
 
-    /// The number of a list, which is new if need be. Nobody uses it until a node is written with it.
+    /// Finds or allocates the number of an ACL. A new ACL has no references until a znode is written with it.
     pub fn acl_number(&mut self, list: &[u8]) -> u32 {
         if list == acl::OPEN {
             return OPEN_ACL;
@@ -142,7 +142,7 @@ impl Store {
         number
     }
 
-    /// The number after the highest in use; once those are at an end, the first gap.
+    /// The number after the highest in use, or the first gap if the highest is `u32::MAX`.
     fn free_acl(&self) -> u32 {
         let highest = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| acl_of(&key));
         let Some(highest) = highest else { return FIRST_OWN_ACL };
@@ -175,7 +175,8 @@ impl Store {
         self.tables[ACLS].put(&number.to_be_bytes(), &value);
     }
 
-    /// Forgets lists without users. Not before the end of a command: a multi may yet be taken back. False: some are left.
+    /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need them. Returns false if it needs
+    /// another turn.
     pub fn sweep(&mut self) -> bool {
         while let Some(number) = self.unused.pop() {
             if self.is_tired() {
@@ -202,14 +203,14 @@ impl Store {
         self.left.store(left.saturating_sub(writes), Ordering::Relaxed);
     }
 
-    /// A command that has more to do goes on in the next turn.
+    /// Whether the turn's budget is used up.
     pub fn is_tired(&self) -> bool {
         self.left.load(Ordering::Relaxed) == 0
     }
 
-    /// A node is about to be written: how it was, if a multi may be taken back.
+    /// Charges a write to the budget and, during a multi, saves the znode's previous record.
     fn remember(&mut self, key: &[u8]) {
-        // What it takes to write the last one is a good guess.
+        // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record.len() / BYTES_PER_VISIT);
         if let Some(undo) = &mut self.undo
             && !undo.contains_key(key)
@@ -218,7 +219,7 @@ impl Store {
         }
     }
 
-    /// Writes a node, new or not, with all that depends on it but its parent.
+    /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
     pub fn put(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
         with_key(path, |key| {
             let old = self.tables[NODES].get(key).map(Node::new);
@@ -238,7 +239,7 @@ impl Store {
         });
     }
 
-    /// Writes a node that is known not to be there.
+    /// Inserts a znode that must not exist.
     pub fn insert(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
         with_key(path, |key| {
             self.remember(key);
@@ -250,7 +251,7 @@ impl Store {
         self.count_acl(head.acl, true);
     }
 
-    /// Writes a node that is known to be there, of the same kind and with the same list.
+    /// Replaces an existing znode. Its kind and ACL must stay the same.
     pub fn replace(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
         with_key(path, |key| {
             self.remember(key);
@@ -260,7 +261,7 @@ impl Store {
         });
     }
 
-    /// Writes the head of a node that is there; its data stays.
+    /// Replaces the metadata of an existing znode and keeps its data.
     pub fn put_head(&mut self, path: &[u8], head: &Head) {
         with_key(path, |key| {
             self.remember(key);
@@ -281,14 +282,14 @@ impl Store {
         });
     }
 
-    /// Takes all ephemerals of a session off the lists; `remove_disowned` takes each out of the table.
+    /// Takes a session's ephemeral paths out of the index. Call `remove_disowned` for each to delete the znodes.
     pub fn disown_all(&mut self, session: u64) -> BTreeSet<Vec<u8>> {
         let own = self.ephemerals.remove(&session).unwrap_or_default();
         self.ephemeral_count -= own.len() as u64;
         own
     }
 
-    /// Removes an ephemeral with this list. Not within a multi: a session does not end there.
+    /// Deletes a znode returned by `disown_all`. `list` is its ACL number. Must not be called during a multi.
     pub fn remove_disowned(&mut self, path: &[u8], list: u32) {
         assert!(self.undo.is_none(), "a session ends in the middle of a multi");
         self.spend(1);
@@ -336,12 +337,12 @@ impl Store {
         }
     }
 
-    /// From here on everything can be taken back.
+    /// Starts recording changes for a rollback.
     pub fn begin(&mut self) {
         self.undo = Some(BTreeMap::new());
     }
 
-    /// Takes back everything since `begin`, or keeps it. False: call again in the next turn.
+    /// Keeps the changes since `begin` or, with `back`, rolls them back. Returns false if it needs another turn.
     pub fn end(&mut self, back: bool) -> bool {
         let mut undo = self.undo.take().expect("a multi is under way");
         while let Some((key, old)) = undo.pop_first() {
@@ -381,14 +382,14 @@ impl Store {
         }
     }
 
-    /// Those behind a path, in order.
+    /// A session's ephemeral paths after `after`, in order.
     pub fn ephemerals_of(&self, session: u64, after: &[u8]) -> impl Iterator<Item = &[u8]> {
         let behind = (Bound::Excluded(after), Bound::Unbounded);
         let own = self.ephemerals.get(&session);
         own.into_iter().flat_map(move |own| own.range::<[u8], _>(behind)).map(Vec::as_slice)
     }
 
-    /// Those behind a path of this session, and of the sessions after it.
+    /// This session's ephemeral paths after `path`, followed by those of all later sessions.
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
         let later = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
         let later = later.flat_map(|(session, own)| own.iter().map(|path| (*session, path.as_slice())));
@@ -411,8 +412,8 @@ impl Store {
         &self.quotas
     }
 
-    /// Nodes whose keys begin with `start` and go on, from `place` on, each of which takes one off `visits`. True: those
-    /// were all; else at least one was visited.
+    /// Visits the znodes whose keys extend the prefix `start`, resuming from `place` and charging each to `visits`. Returns true
+    /// when it has finished. Otherwise it has visited at least one znode.
     fn visit(
         &self,
         start: &[u8],
@@ -439,7 +440,7 @@ impl Store {
         true
     }
 
-    /// Names of a node's children, in order of their bytes: see `visit`.
+    /// Visits the names of a znode's children in byte order. See `visit`.
     pub fn children(
         &self,
         path: &[u8],
@@ -456,13 +457,13 @@ impl Store {
         })
     }
 
-    /// A node's children behind this name with their records, until `each` says false.
+    /// Visits a znode's children after the name `after`, until `each` returns false.
     pub fn children_after(&self, path: &[u8], after: &[u8], mut each: impl FnMut(&[u8], Node<'_>) -> bool) {
         let mut start = if paths::is_root(path) { Vec::new() } else { path.to_vec() };
         start.push(0);
         let from = [&start, after].concat();
         let mut name = Vec::new();
-        // The first found is the root itself, or whoever the page before ended with.
+        // Exclude `from`, which is the root itself or the last child on the previous page.
         for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
             key.copy_to(&mut name);
             if !name.starts_with(&start) || !each(&name[start.len()..], Node::new(record)) {
@@ -471,9 +472,9 @@ impl Store {
         }
     }
 
-    /// Adds up all that lies below a node: how many nodes, and how many bytes of data they hold. See `visit`.
+    /// Counts a znode's descendants and the bytes of their data. See `visit`.
     pub fn below(&self, path: &[u8], place: &mut Resume, visits: &mut usize) -> bool {
-        // Its children are one run of keys, what lies below them another.
+        // The children form one range of keys, and the deeper descendants another.
         let runs: &[&[u8]] = if paths::is_root(path) { &[&[]] } else { &[b"\0", b"/"] };
         while let Some(run) = runs.get(place.part) {
             let start = if paths::is_root(path) { Vec::new() } else { [path, run].concat() };
@@ -489,7 +490,7 @@ impl Store {
         true
     }
 
-    /// Works out again what the tables imply.
+    /// Rebuilds the derived indexes from the tables.
     pub fn rebuild(&mut self) -> Result<(), &'static str> {
         let tables = std::mem::take(&mut self.tables);
         *self = Store::default();

@@ -1,4 +1,4 @@
-//! The realm's rules, one command after the other, as a client's bytes ask for them.
+//! Tests of the tree's semantics, using encoded client requests.
 
 mod random;
 mod world;
@@ -122,7 +122,7 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     assert!(world.events.is_empty(), "the second end of a session is none");
 }
 
-/// Its end was on the way when its client came back: it has been told that its session goes on, and it does.
+/// A client reconnects while its session's expiry is pending. The handshake succeeded, so the session must survive.
 #[test]
 fn a_session_that_has_come_back_does_not_end() {
     let mut world = World::new();
@@ -144,7 +144,7 @@ fn a_session_that_has_come_back_does_not_end() {
     assert!(!world.tree.has_session(second));
 }
 
-/// Parents are written once for all their children that go: by turns, with a quota, and the root.
+/// Ending a session updates each parent once for all its children. Covers a plain parent, one with a quota, and the root.
 #[test]
 fn parents_of_ephemerals_that_go_together_are_right() {
     let mut world = World::new();
@@ -330,7 +330,7 @@ fn quotas_count_and_hold() {
     assert!(world.create("/q/over", 0).is_ok());
 }
 
-/// 0.2.0 counted a stats node twice that lies below what it governs. In a cluster of both releases that is the state.
+/// Release 0.2.0 counted a stats znode twice if it was inside its own quota. Clusters with mixed releases need the same result.
 #[test]
 fn a_quota_that_governs_itself_counts_as_it_always_did() {
     let mut world = World::new();
@@ -364,7 +364,7 @@ fn sessions_expire_when_nobody_hears_from_them_and_never_early() {
     assert!(world.tree.touch(world.session, ms(20_001)), "a new reign starts anew");
 }
 
-/// 128 at a time, whatever they had, ended ten thousand sessions 600 ms late.
+/// Regression: a fixed limit of 128 expiries at a time ended ten thousand sessions 600 ms late.
 #[test]
 fn many_sessions_end_together_but_no_more_nodes_than_others_can_wait_for() {
     let mut world = World::new();

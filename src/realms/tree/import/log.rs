@@ -1,4 +1,4 @@
-//! The reference's transaction log.
+//! Decodes ZooKeeper's transaction log.
 //!
 //! ```text
 //! "ZKLG", version 2 i32, database i64
@@ -28,7 +28,7 @@ pub struct Entry<'a> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Txn<'a> {
-    /// `owner`: `None` for the session that asked.
+    /// `owner` is `None` for an ephemeral znode of the entry's session.
     Create {
         path: &'a [u8],
         data: Option<&'a [u8]>,
@@ -56,18 +56,18 @@ pub enum Txn<'a> {
         paths: Vec<&'a [u8]>,
     },
     Multi(Vec<Txn<'a>>),
-    /// Checked, and changed nothing.
+    /// A successful `check`, which changes nothing.
     Nothing,
     Failed,
 }
 
-/// What comes next in a log file.
+/// The next item in a log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next<'a> {
     Entry(Entry<'a>),
-    /// The file ends here, as it should.
+    /// The regular end of the file.
     End,
-    /// An entry was begun and not finished: right at the end of the newest file, damage anywhere else.
+    /// An incomplete entry. This is normal at the end of the newest file, and means damage anywhere else.
     Torn,
 }
 
@@ -78,7 +78,7 @@ pub struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// `None`: a file without a byte of content, which a server leaves that was stopped in time.
+    /// Returns `None` for an empty file, which ZooKeeper leaves if it stops before the first write.
     pub fn open(bytes: &'a [u8]) -> Result<Option<Log<'a>>, Damaged> {
         if bytes.iter().take(HEAD).all(|&byte| byte == 0) {
             return Ok(None);
@@ -153,7 +153,7 @@ fn entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     Ok(Entry { session, zxid, time, txn, digest })
 }
 
-/// `alone`: nothing follows the record, so an old form can be told by its length.
+/// Decodes a transaction record. `alone` means that no digest follows, so the length identifies old formats.
 fn txn<'a>(kind: i32, reader: &mut Reader<'a>, alone: bool) -> jute::Result<Txn<'a>> {
     let path = |reader: &mut Reader<'a>| reader.bytes().map(Option::unwrap_or_default);
     Ok(match kind {
@@ -161,7 +161,7 @@ fn txn<'a>(kind: i32, reader: &mut Reader<'a>, alone: bool) -> jute::Result<Txn<
             let (path, data) = (path(reader)?, reader.bytes()?);
             let acl = list_of(reader.acl_vector()?);
             let ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
-            // Releases before 3.4 wrote no such number.
+            // Releases before 3.4 did not write this field.
             let parent_cversion = match reader.rest().len() {
                 0 => -1,
                 _ if alone || reader.rest().len() >= 4 => reader.i32()?,
@@ -189,7 +189,7 @@ fn txn<'a>(kind: i32, reader: &mut Reader<'a>, alone: bool) -> jute::Result<Txn<
         }
         op::OPEN_SESSION => Txn::Open { timeout_ms: reader.i32()? },
         op::CLOSE_SESSION => {
-            // Releases before 3.6 wrote no paths; then what is left is a digest or nothing.
+            // Releases before 3.6 wrote no paths. In that case at most a digest remains.
             let mut ahead = *reader;
             let paths = match ahead.string_vector() {
                 Ok(vector) if matches!(ahead.rest().len(), 0 | 12) => {

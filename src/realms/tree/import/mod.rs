@@ -1,8 +1,8 @@
-//! What a ZooKeeper server keeps on its disk, read as a tree: the newest snapshot, and the log behind it.
+//! Builds a tree from a ZooKeeper server's newest snapshot and the transaction log after it.
 //!
-//! The reference takes its snapshots while it writes, so a snapshot may hold some of what the log says again:
-//! every transaction is applied as if it might have been applied before. Nothing here touches a file: `snapshot`
-//! and `log` decode bytes, and say at which offset they cannot.
+//! ZooKeeper's snapshots are fuzzy: they are taken while writes continue, and may already contain some of the log's transactions.
+//! Replay must therefore be idempotent. This module does no I/O. `snapshot` and `log` decode bytes and report the offset of any
+//! error.
 
 pub mod log;
 pub mod snapshot;
@@ -16,7 +16,7 @@ use super::jute::Malformed;
 use super::node::{Head, Kind};
 use super::{Tree, acl, paths, store::PATH_MAX};
 
-/// Bytes that are not what a server of the reference writes.
+/// A ZooKeeper file is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("offset {offset}: {what}")]
 pub struct Damaged {
@@ -34,8 +34,8 @@ impl Damaged {
     }
 }
 
-/// A node as the reference keeps it. `cversion` counts its children's creations, `owner` is a session's id, or says
-/// that the node is a container or has a time to live.
+/// A znode as ZooKeeper stores it. `cversion` counts the children ever created. `owner` is a session id, or marks a container or
+/// TTL znode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     pub data: Option<Vec<u8>>,
@@ -52,25 +52,25 @@ pub struct Node {
 }
 
 const CONTAINER: i64 = i64::MIN;
-/// The top byte of the owner of a node with a time to live; its low five bytes are that time in milliseconds.
+/// The top byte of a TTL znode's `owner`. The low five bytes hold the TTL in milliseconds.
 const TTL: u64 = 0xff << 56;
 const TTL_MAX: u64 = (1 << 40) - 1;
 
-/// A list that allows nothing: for numbers that a fuzzy snapshot uses and does not explain.
+/// An ACL that allows nothing. Used when a fuzzy snapshot refers to an ACL number that it does not define.
 const CLOSED: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
 
-/// A server's state, on its way from snapshot and log to a tree.
+/// A ZooKeeper server's state during the import.
 #[derive(Debug, Default)]
 pub struct State {
-    /// By path; the root's is empty.
+    /// The znodes by path. The root's path is empty.
     pub nodes: BTreeMap<Vec<u8>, Node>,
     /// Timeout in milliseconds by session.
     pub sessions: BTreeMap<i64, i32>,
-    /// Of the last transaction.
+    /// The zxid of the last transaction.
     pub zxid: i64,
     /// Transactions that were applied from the log.
     pub applied: u64,
-    /// What the reference says the tree hashes to, and after which transaction.
+    /// The last digest that ZooKeeper logged, as (zxid, digest).
     pub digest: Option<(i64, u64)>,
 }
 
@@ -84,7 +84,7 @@ impl Node {
             0 => Kind::Plain,
             CONTAINER => Kind::Container,
             owner if owner as u64 & TTL == TTL => {
-                // Its time begins anew: clocks of two systems do not compare.
+                // Restart the TTL, because the two systems' clocks are not comparable.
                 Kind::Ttl { ms: owner as u64 & TTL_MAX, written: Nanos(0) }
             }
             owner => Kind::Ephemeral { session: owner as u64 },
@@ -92,7 +92,7 @@ impl Node {
     }
 }
 
-/// The owner by which the reference keeps a node of this kind.
+/// The `owner` value with which ZooKeeper stores a znode of this kind.
 pub fn owner_of(kind: Kind) -> i64 {
     match kind {
         Kind::Plain => 0,
@@ -107,7 +107,7 @@ fn parent_of(path: &[u8]) -> &[u8] {
 }
 
 impl State {
-    /// What a server has that never wrote anything.
+    /// The state of a new ZooKeeper server.
     pub fn empty() -> State {
         let mut state = State::default();
         let open = list_of(None);
@@ -120,7 +120,7 @@ impl State {
         state
     }
 
-    /// Applies a transaction of the log; what the snapshot holds already is passed over.
+    /// Applies a log entry, unless its zxid is not above the state's.
     pub fn apply(&mut self, entry: &Entry<'_>) {
         if entry.zxid <= self.zxid {
             return;
@@ -154,14 +154,14 @@ impl State {
             }
             Txn::Close { paths } => {
                 self.sessions.remove(&entry.session);
-                // The list may lack what the snapshot got from later transactions, and the other way round.
+                // With a fuzzy snapshot, the logged paths and the session's znodes may differ. Delete both sets.
                 let own = self.nodes.iter().filter(|(_, node)| node.owner == entry.session);
                 let mut all: BTreeSet<Vec<u8>> = own.map(|(path, _)| path.clone()).collect();
                 all.extend(paths.iter().map(|path| path.to_vec()));
                 all.iter().for_each(|path| self.delete(path, entry.zxid));
             }
             Txn::Multi(parts) => {
-                // All or nothing: one that failed stands for all.
+                // If one part failed, the whole multi had no effect.
                 if !parts.contains(&Txn::Failed) {
                     parts.iter().for_each(|part| self.run(entry, part));
                 }
@@ -184,7 +184,7 @@ impl State {
         let cversion = if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
         let known = self.nodes.contains_key(path);
         let parent = self.nodes.get_mut(parent_of(path)).expect("just seen");
-        // Of one that is there already the snapshot knows at least as much, but for what is the parent's.
+        // If the snapshot already has the znode, its copy is at least as new. The parent may still need the update.
         if (parent_cversion != -1 || !known) && cversion > parent.cversion {
             (parent.cversion, parent.pzxid) = (cversion, parent.pzxid.max(zxid));
         }
@@ -216,31 +216,31 @@ impl State {
         }
     }
 
-    /// Leaves the sessions behind, and their ephemerals.
+    /// Removes all sessions and their ephemeral znodes.
     pub fn drop_sessions(&mut self) {
         self.sessions.clear();
         self.drop_orphans();
     }
 
-    /// Ephemerals whose session is not known any more: the reference deletes them when it starts.
+    /// Removes ephemeral znodes without a session, as ZooKeeper does at startup.
     pub fn drop_orphans(&mut self) {
         let sessions = &self.sessions;
         self.nodes.retain(|_, node| !node.is_ephemeral() || sessions.contains_key(&node.owner));
     }
 
-    /// Whether the tree hashes to what the reference last said. `None`: it did not say, or not of this state.
+    /// Whether the state matches ZooKeeper's last digest. Returns `None` if there is no digest for this zxid.
     pub fn digest_holds(&self) -> Option<bool> {
         let (zxid, digest) = self.digest?;
         (zxid == self.zxid).then(|| self.hash() == digest)
     }
 
-    /// The reference's digest, version 2: a sum over the nodes, so their order does not matter.
+    /// ZooKeeper's digest, version 2: the sum of the znodes' hashes, in any order.
     pub fn hash(&self) -> u64 {
         let counted = self.nodes.iter().filter(|(path, _)| !path.starts_with(b"/zookeeper/"));
         counted.fold(0, |sum, (path, node)| sum.wrapping_add(u64::from(node_hash(path, node))))
     }
 
-    /// The tree of a fresh cluster that goes on from here.
+    /// Converts the state to the tree of a new cluster.
     pub fn into_tree(self) -> Result<Tree, String> {
         let mut tree = Tree::new();
         let mut children: BTreeMap<&[u8], u32> = BTreeMap::new();
@@ -256,7 +256,7 @@ impl State {
                 let shown = String::from_utf8_lossy(&path[..60]);
                 return Err(format!("the path {shown}... has {} bytes, the limit is {PATH_MAX}", path.len()));
             }
-            // Who the members are is this cluster's own affair.
+            // The new cluster has its own members.
             if path == b"/zookeeper/config" {
                 continue;
             }
@@ -301,7 +301,7 @@ fn node_hash(path: &[u8], node: &Node) -> u32 {
     !crc.0
 }
 
-/// The usual CRC-32, bit by bit: it runs once in a cluster's life.
+/// Standard CRC-32. A slow, bitwise implementation is enough for a one-time import.
 struct Crc32(u32);
 
 impl Default for Crc32 {
@@ -321,7 +321,7 @@ impl Crc32 {
     }
 }
 
-/// The sum that the reference puts over snapshots and log entries, of bytes that come in pieces.
+/// An incremental Adler-32, the checksum of ZooKeeper's snapshots and log entries.
 pub struct Adler32 {
     low: u32,
     high: u32,
@@ -335,7 +335,7 @@ impl Default for Adler32 {
 
 impl Adler32 {
     pub fn update(&mut self, bytes: &[u8]) {
-        // So many bytes cannot overflow 32 bits.
+        // The sums cannot overflow within 5552 bytes.
         for part in bytes.chunks(5552) {
             for &byte in part {
                 self.low += u32::from(byte);
@@ -356,7 +356,7 @@ pub fn adler32(bytes: &[u8]) -> i64 {
     sum.sum()
 }
 
-/// A list as nodes keep it; null is one that allows everything.
+/// Converts an ACL vector for storage. Null means the open ACL.
 fn list_of(vector: Option<&[u8]>) -> Vec<u8> {
     vector.unwrap_or(acl::OPEN).to_vec()
 }

@@ -1,4 +1,4 @@
-//! The reference's snapshot file.
+//! Decodes ZooKeeper's snapshot file.
 //!
 //! ```text
 //! "ZKSN", version 2 i32, database i64
@@ -16,16 +16,16 @@ use crate::tree::jute::Reader;
 
 pub const MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 pub const VERSION: i32 = 2;
-/// How every finished snapshot ends.
+/// The last bytes of every complete snapshot.
 const END: &[u8] = b"\0\0\0\x01/";
 const OPEN: i64 = -1;
 
-/// Whether the server came to the end of writing it. One that did not is no snapshot: the reference passes it over.
+/// Whether the snapshot was written completely. ZooKeeper skips incomplete ones.
 pub fn is_finished(bytes: &[u8]) -> bool {
     bytes.len() > END.len() && bytes.ends_with(END)
 }
 
-/// The state in a snapshot whose name says `zxid`: where the log has to be applied from.
+/// Decodes a snapshot. `zxid` comes from its file name, and log replay starts after it.
 pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
     let mut at = Cursor { bytes, reader: Reader::new(bytes) };
     if at.i32()? != MAGIC {
@@ -58,7 +58,7 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
         let list = at.i64()?;
         let acl = match list {
             OPEN => list_of(None),
-            // Unknown: nobody may do anything until the log says better.
+            // An undefined ACL denies all access, unless the log replaces it.
             number => lists.get(&number).cloned().unwrap_or_default(),
         };
         let node = Node {
@@ -108,7 +108,7 @@ impl<'a> Cursor<'a> {
         self.reader.bytes().map_err(|why| Damaged::malformed(offset, why))
     }
 
-    /// The sum over all before it, earlier seals included.
+    /// Verifies a seal: the checksum of all preceding bytes, including earlier seals.
     fn seal(&mut self) -> Result<(), Damaged> {
         let offset = self.offset();
         let (sum, mark) = (self.i64()?, self.bytes()?);
@@ -125,7 +125,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// What follows does not say what it is: only its length does.
+    /// Skips the optional trailers. They have no tags, so only the remaining length identifies them.
     fn trailers(&mut self) -> Result<(), Damaged> {
         const SEAL: usize = 8 + 5;
         const DIGEST: usize = 8 + 4 + 8 + SEAL;

@@ -1,4 +1,4 @@
-//! Transactions over snapshots that may hold them already.
+//! Tests log replay on snapshots that may already contain the transactions.
 
 use super::log::{Entry, Txn};
 use super::*;
@@ -38,7 +38,7 @@ fn applied_twice_is_applied_once() {
     assert_eq!((ephemeral.owner, ephemeral.ctime, once.zxid, once.applied), (7, 1003, 9, 9));
     assert!(!once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
-    // A fuzzy snapshot: all of it is there, and its name is from the beginning.
+    // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
     let mut twice = State { nodes: once.nodes.clone(), sessions: once.sessions.clone(), ..State::default() };
     run(&mut twice);
     assert_eq!(twice.nodes, once.nodes);

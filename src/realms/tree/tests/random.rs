@@ -1,4 +1,4 @@
-//! Any commands in any order: replicas stay alike, and the tree stays a tree.
+//! Applies random commands, and checks that replicas stay equal and the tree stays consistent.
 
 use quorate_base::Rng;
 use quorate_state::Table;
@@ -23,7 +23,7 @@ fn copy(table: &Table) -> Table {
     builder.finish()
 }
 
-/// A command drawn from a small world, so that most of them meet something.
+/// Applies a random command. It uses only a few paths, so that most commands hit an existing znode.
 fn random_command(world: &mut World, rng: &mut Rng) {
     let names = ["/a", "/b", "/a/x", "/a/y", "/b/x", "/a/x/z", "/c"];
     let path = *rng.pick(&names);
@@ -100,7 +100,7 @@ fn the_same_commands_give_the_same_state_and_a_load_goes_on_alike() {
     }
 }
 
-/// What must hold in any tree: parents exist and count their children, ephemerals have living owners.
+/// Checks that every znode has a parent with the right child count, and that every ephemeral znode has a session.
 fn check_consistency(world: &World) {
     let mut total = 1;
     let mut todo = vec!["/".to_string()];

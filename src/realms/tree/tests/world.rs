@@ -1,4 +1,4 @@
-//! A tree, a client of it, and what both say.
+//! Test helpers: a tree with one client, and encoders for requests.
 
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_state::{Command, Envelope, Table};
@@ -20,7 +20,7 @@ pub struct World {
     pub events: Vec<String>,
 }
 
-/// err and body.
+/// The error code and the body.
 pub type Reply = (i32, Vec<u8>);
 
 pub fn origin(node: u8) -> Origin {
@@ -45,7 +45,7 @@ impl World {
         u64::from_be_bytes(body[..8].try_into().unwrap())
     }
 
-    /// The end of a session, its time having passed.
+    /// Advances time by the session's timeout and expires it.
     pub fn expire(&mut self, id: u64) {
         self.at.ticks = self.at.ticks.plus(Nanos::from_millis(10_000));
         self.command(kind::EXPIRE_SESSION, &id.to_be_bytes());
