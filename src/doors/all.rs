@@ -1,4 +1,4 @@
-//! The list of doors: a line for each, with its folder and its type. Nothing else in the house names them all.
+//! The list of doors, with each door's module and type. No other code enumerates the doors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,18 +36,18 @@ doors! {
     memcached Memcached;
 }
 
-/// What its door says of a listener. `None`: it is no door's, but the other nodes'.
+/// The description of a door's listener. `None` for the peer listener.
 pub fn listener(at: Listener) -> Option<&'static ListenerSpec> {
     listeners().find(|(one, _)| *one == at).map(|(_, spec)| spec)
 }
 
-/// The door of a session: it was opened there.
+/// Unwraps a session's door, which must exist because it opened the session.
 fn its<D>(door: &mut Option<D>) -> &mut D {
     door.as_mut().expect("a session has its door")
 }
 
-/// A session of one door among those of all.
+/// Downcasts an `AnySession` to one door's session type.
 pub trait OneOf: Numbered + Sized {
-    /// `None`: it is another door's.
+    /// Returns `None` if the session belongs to another door.
     fn of(any: &mut AnySession) -> Option<&mut Self>;
 }

@@ -1,12 +1,12 @@
-//! What follows from the list of doors for one edge lane: its doors, their sessions, and the way from the stage to them.
+//! Generates the per-lane types from the list of doors: `Doors`, `AnySession`, and the dispatch from the edge stage to a door.
 
 macro_rules! lanes {
     ($($name:ident $Door:ident;)*) => {
-        /// One edge lane's doors. One that is not there costs nothing.
+        /// The doors of one edge lane. A door that is `None` is skipped.
         #[derive(Default)]
         pub struct Doors {
             $(pub $name: Option<super::$name::$Door>,)*
-            /// So many of them have been told of the changes under way.
+            /// The number of the door at which an interrupted `on_changes` resumes.
             pub told: u32,
         }
 
@@ -27,7 +27,7 @@ macro_rules! lanes {
         impl<T: $(Crowd<super::$name::Session> +)*> Crowds for T {}
 
         impl Doors {
-            /// `None`: no such door here.
+            /// Opens a session. Returns `None` if this lane has no door for the listener.
             pub fn open(
                 &mut self,
                 cx: &mut Cx<'_>,
@@ -108,7 +108,7 @@ macro_rules! lanes {
                 }
             }
 
-            /// False: not all is told, and this is to be called again with the same changes.
+            /// Returns false if the turn's budget ran out. The caller must then call again with the same changes.
             pub fn on_changes(&mut self, at: Index, realm: RealmId, changes: &[u8], crowd: &mut impl Crowds) -> bool {
                 $(
                     if super::$name::Session::DOOR >= self.told
@@ -136,7 +136,7 @@ macro_rules! lanes {
                 })*
             }
 
-            /// This lane speaks for its node: see `Door::announce`.
+            /// Calls `Door::announce` on every door. Only one lane of a node does this.
             pub fn announce(&mut self, cx: &mut Cx<'_>) {
                 $(if let Some(door) = &mut self.$name {
                     door.announce(cx);
@@ -157,7 +157,7 @@ macro_rules! lanes {
                 })*
             }
 
-            /// Over all doors: (watches, leases kept alive) of the `kv` realm.
+            /// The numbers of `kv` watches and of leases kept alive, summed over all doors.
             pub fn gauges(&self) -> (usize, usize) {
                 let all = [$(self.$name.as_ref().map_or((0, 0), Door::gauges)),*];
                 all.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))

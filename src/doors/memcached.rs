@@ -1,5 +1,5 @@
-//! A door as small as one can be, for tests: memcached's `get` and `set` over the `kv` realm, one request at a time. Flags and
-//! times are heard and forgotten.
+//! A minimal door for tests: memcached's `get` and `set` on the `kv` realm, one request at a time. It ignores flags and expiry
+//! times.
 
 use std::net::SocketAddr;
 
@@ -32,11 +32,11 @@ pub struct Memcached;
 
 #[derive(Default)]
 pub struct Session {
-    /// Its client waits for an answer.
+    /// A request is pending.
     asked: bool,
 }
 
-/// The first request, and its length. `Err`: how many bytes it needs, as far as is known.
+/// Parses the first request and returns it with its length. If it is incomplete, `Err` holds the minimum number of bytes needed.
 fn request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let line = bytes.windows(2).position(|end| end == b"\r\n").ok_or(bytes.len() + 1)?;
     let words: Vec<&[u8]> = bytes[..line].split(|byte| *byte == b' ').collect();
@@ -142,7 +142,7 @@ impl Door for Memcached {
     }
 }
 
-/// The end of an answer: the next request may come.
+/// Finishes a response, which allows the next request.
 fn say(session: &mut Session, cx: &mut Cx<'_>, words: &[u8]) {
     cx.out().extend_from_slice(words);
     session.asked = false;
@@ -150,7 +150,7 @@ fn say(session: &mut Session, cx: &mut Cx<'_>, words: &[u8]) {
 
 keys! {
     pub struct Args {
-        /// Where memcached's clients are listened for.
+        /// Address to listen on for memcached clients.
         pub memcached: SocketAddr,
     }
 }

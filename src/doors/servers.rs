@@ -1,9 +1,8 @@
-//! What follows from the list of doors for a whole node: their listeners, their part of the configuration, and what
-//! operators see of them.
+//! Generates the per-node types from the list of doors: listeners, configuration, metrics and admin pages.
 
 macro_rules! servers {
     ($($name:ident $Door:ident;)*) => {
-        /// All that doors may have, in the order of the list.
+        /// Every listener that a door can have, in the order of the list.
         pub fn listeners() -> impl Iterator<Item = (Listener, &'static ListenerSpec)> {
             let doors = [$((super::$name::Session::DOOR, <super::$name::$Door as Door>::LISTENERS)),*];
             let each = |(door, all): (u32, &'static [ListenerSpec])| {
@@ -15,12 +14,12 @@ macro_rules! servers {
         /// The names of all doors, in the order of the list.
         pub const NAMES: &[&str] = &[$(stringify!($name)),*];
 
-        /// The place in it of the door with this number; past the end for one that is nobody's.
+        /// The position in `NAMES` of the door with this number, or `NAMES.len()` if there is no such door.
         pub fn place(door: u32) -> usize {
             [$(super::$name::Session::DOOR),*].iter().position(|nth| *nth == door).unwrap_or(NAMES.len())
         }
 
-        /// What an operator says to each door.
+        /// The flags and configuration keys of all doors.
         #[derive(Clone, Debug, Default, clap::Args)]
         #[group(skip)]
         pub struct Args {
@@ -55,17 +54,17 @@ macro_rules! servers {
             }
         }
 
-        /// The same, checked.
+        /// The validated configuration of all doors.
         #[derive(Clone, Debug)]
         pub struct Configs {
             $(pub $name: <super::$name::Server as Server>::Config,)*
         }
 
-        /// The doors of a node. Pages and numbers are shown of those that listen.
+        /// The node-wide parts of all doors. Only doors that listen provide admin pages and metrics.
         pub struct Servers {
             $($name: super::$name::Server,)*
             listen: Vec<u32>,
-            /// The state behind all of them, for operators.
+            /// Lets operators browse the replicated state.
             pub browser: Browser,
         }
 
@@ -101,12 +100,12 @@ macro_rules! servers {
                 })*
             }
 
-            /// How the data is protected from those who say nothing of themselves. `None`: it is not.
+            /// Describes how the data is protected from anonymous clients. `None` if it is unprotected.
             pub fn guard(&self) -> Option<&'static str> {
                 [$(self.$name.guard()),*].into_iter().flatten().next().or_else(|| self.browser.guard())
             }
 
-            /// Where the pages of each begin.
+            /// The path prefix of each listening door's admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
                 let all = [$((super::$name::Session::DOOR, <super::$name::Server as Server>::PAGES)),*];
                 let listen = self.listen.clone();

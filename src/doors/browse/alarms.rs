@@ -1,11 +1,11 @@
-//! Alarms of the keys, in words.
+//! Describes the `kv` realm's alarms for operators.
 
 use std::sync::Mutex;
 
 use quorate_realms::kv::Kv;
 use quorate_realms::kv::ops::{Alarm, alarm};
 
-/// With the bytes of all keys and what they may have, as they were when the last alarm was raised.
+/// The active alarms, with the realm's size and quota in bytes when the alarms last changed.
 #[derive(Default)]
 pub struct Alarms(Mutex<(Vec<Alarm>, (u64, u64))>);
 

@@ -1,4 +1,4 @@
-//! The Consul catalog: services with their instances and checks, and its own store of keys.
+//! Pages for the Consul catalog: services with their instances and checks, and Consul's key-value store.
 
 use std::ops::Bound;
 
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::{ROWS, Wish, letters, page, value};
 
-/// Instances that are counted for one row.
+/// The most instances that are counted for one service.
 const COUNTED: usize = 1_000;
 
 pub fn services(catalog: &State, Wish { at, after, .. }: &Wish) -> Value {
     let at = at.to_ascii_lowercase();
     let (mut rows, mut last, mut more) = (Vec::new(), after.clone(), false);
     loop {
-        // Instances lie behind their service's name and a zero byte.
+        // An instance's key starts with its service's name and a zero byte, so `\x01` skips to the next service.
         let from = if last.is_empty() { at.clone() } else { [&last[..], b"\x01"].concat() };
         let Some((place, _)) = catalog.table(Place::Instances).ascend(Bound::Included(&from)).next() else {
             break;
@@ -48,7 +48,7 @@ fn service(catalog: &State, name: &str) -> Option<Value> {
     )
 }
 
-/// A service's own, and its node's.
+/// The checks of a service instance and of its node.
 fn checks<'a>(catalog: &'a State, node: &Node<'a>, service: &Service<'a>) -> impl Iterator<Item = Check<'a>> {
     catalog.checks_on(node.name, service.id).chain(catalog.checks_on(node.name, ""))
 }
@@ -72,7 +72,7 @@ pub fn instances(catalog: &State, Wish { at, after, .. }: &Wish) -> Option<Value
                 "node": node.name,
                 "address": node.address,
                 "tags": serde_json::from_str::<Value>(service.tags).unwrap_or_default(),
-                // The fields of an object, without its braces.
+                // `body` holds the fields of a JSON object without the braces.
                 "more": serde_json::from_str::<Value>(&format!("{{{}}}", service.body)).unwrap_or_default(),
                 "checks": checks(catalog, &node, &service).map(check).collect::<Vec<_>>(),
             })

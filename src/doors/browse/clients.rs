@@ -1,4 +1,4 @@
-//! Sessions, leases and locks, those that cost most first, and who waits for a lock.
+//! Pages for sessions, leases and locks, with the largest first, and for the waiters of a lock.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 use super::owners::{Lines, Owned, place_in_line, stand};
 use super::{Picture, ROWS, Top, Wish, letters};
 
-/// Leases, and keys of all of them together, that one page may look at.
+/// The most leases and keys, in total, that one page may scan.
 const VISITS: usize = 100_000;
 
-/// Of ZooKeeper's clients, by their ephemerals. Those without any are only there to fill the page.
+/// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions without any fill the rest of the page.
 pub fn sessions(Picture { tree, .. }: &Picture, owned: &Owned) -> Value {
     let (all, ids) = tree.sessions();
     let mut top = owned.sessions.clone();
     let owners: Vec<u64> = owned.sessions.clone().into_rows().map(|(_, id)| id).collect();
     ids.take(ROWS).filter(|id| !owners.contains(id)).for_each(|id| top.offer(0, id));
     let row = |(ephemerals, id): (u64, u64)| {
-        let session = tree.session(id)?; // Gone meanwhile.
+        let session = tree.session(id)?; // The session may have ended since the scan.
         Some(json!({
             "id": format!("{id:x}"),
             "ephemerals": ephemerals,
@@ -33,7 +33,7 @@ pub fn sessions(Picture { tree, .. }: &Picture, owned: &Owned) -> Value {
     json!({ "rows": top.into_rows().filter_map(row).collect::<Vec<_>>(), "all": all })
 }
 
-/// By the keys that end with them.
+/// Leases, sorted by their number of keys.
 pub fn leases(keys: &kv::Picture) -> Value {
     let (mut top, mut left) = (Top::default(), VISITS);
     for (lease, ttl_s) in keys.leases() {
@@ -51,8 +51,8 @@ pub fn leases(keys: &kv::Picture) -> Value {
     json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>(), "all": keys.lease_count() })
 }
 
-/// What is locked, by how many wait for it: znodes and keys as the recipes for locks and elections make them, and keys of
-/// Consul's sessions, which do not show who waits.
+/// Locks, sorted by their number of waiters. Recognizes the znodes and keys of the usual lock and election recipes. Also lists
+/// keys held by Consul sessions, whose waiters are unknown.
 pub fn locks(picture: &Picture, owned: &Owned) -> Value {
     let mut top = Top::default();
     let mut add = |of: &'static str, lines: &Lines| {
@@ -75,7 +75,7 @@ pub fn locks(picture: &Picture, owned: &Owned) -> Value {
     json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>() })
 }
 
-/// A client that wants a lock makes a key below the lock's name, which is called like its lease and ends with it.
+/// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
 fn queues(keys: &kv::Picture) -> Lines {
     let (mut lines, mut left) = (BTreeMap::new(), VISITS);
     for (lease, _) in keys.leases() {
@@ -96,7 +96,7 @@ fn queues(keys: &kv::Picture) -> Lines {
     lines
 }
 
-/// Who stands in line for a znode's lock, or a key's: sessions or leases, in their order.
+/// The sessions or leases that hold or wait for a lock, in order of arrival.
 pub fn line(picture: &Picture, Wish { at, .. }: &Wish, of_keys: bool) -> Value {
     let (mut line, mut left) = (Vec::new(), VISITS);
     if of_keys {

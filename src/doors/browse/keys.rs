@@ -1,4 +1,4 @@
-//! Keys of the native and the etcd door.
+//! Pages for the keys of the native and etcd doors.
 
 use quorate_realms::kv::Picture;
 use quorate_realms::kv::ops::{Bounds, Record};
@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use super::{ROWS, Wish, kubernetes, letters, page, value};
 
-/// Records that one page may pass over, of keys that were deleted and are not compacted yet.
+/// The most records that one page may scan, including deleted keys that are not compacted yet.
 const VISITS: usize = 100_000;
 
 pub fn list(keys: &Picture, Wish { at, after, .. }: &Wish) -> Value {
-    // The key behind the last one.
+    // Start right after the last key of the previous page.
     let from = if after.is_empty() { at.clone() } else { [after, &b"\0"[..]].concat() };
     let (mut rows, mut last, mut more) = (Vec::new(), Vec::new(), false);
     let (mut visits, bounds) = (VISITS, Bounds { revision: keys.revision(), ..Bounds::default() });
@@ -32,7 +32,7 @@ pub fn list(keys: &Picture, Wish { at, after, .. }: &Wish) -> Value {
     page
 }
 
-/// As it is, or as it was at a revision.
+/// One key, at the current or the requested revision.
 pub fn one(keys: &Picture, wish: &Wish) -> Option<Value> {
     let revision = keys.readable(wish.revision).ok()?;
     let (mut found, bounds) = (None, Bounds { revision, ..Bounds::default() });
@@ -45,7 +45,7 @@ pub fn one(keys: &Picture, wish: &Wish) -> Option<Value> {
     found
 }
 
-/// What a key was, the newest first; `after` names the change that superseded the next one.
+/// A key's versions, newest first. `after` is the number of the last change on the previous page.
 pub fn history(keys: &Picture, Wish { at, after, .. }: &Wish) -> Option<Value> {
     let behind = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
     let (mut rows, mut last, mut more) = (Vec::new(), 0, false);

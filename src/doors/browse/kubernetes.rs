@@ -1,12 +1,12 @@
-//! Objects of Kubernetes, as its API server keeps them in etcd: `k8s\0`, then a message `runtime.Unknown`, whose field 1 says
-//! what it is and whose field 2 is the object. That has its metadata in field 1, whatever its kind.
+//! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a `runtime.Unknown` message. Its
+//! field 1 is the type and its field 2 is the object. Every kind of object has its metadata in field 1.
 
 use quorate_wire::protobuf::within;
 use serde_json::{Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";
 
-/// Which object a value is. `None`: it is none, or lies there as JSON.
+/// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
 pub fn object(value: &[u8]) -> Option<Value> {
     let unknown = value.strip_prefix(MAGIC)?;
     let text = |message: &[u8], field: u64| String::from_utf8(within(message, field).to_vec()).ok();
@@ -43,7 +43,7 @@ mod tests {
         let pod = json!({ "version": "v1", "kind": "Pod", "name": "web-0", "namespace": "shop" });
         assert_eq!(object(&value), Some(pod));
         assert_eq!((object(b"{}"), object(MAGIC), object(b"")), (None, None, None));
-        // Whatever is cut off or bent is some object or none, and no panic.
+        // Truncated or corrupted input must not cause a panic.
         (0..value.len()).for_each(|end| drop(object(&value[..end])));
         for at in 0..value.len() {
             let mut bent = value.clone();

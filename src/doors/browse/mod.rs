@@ -1,8 +1,9 @@
-//! The replicated state as people look at it who may read all of it, whatever door it came in by: the admin door's pages of
-//! data. They are made on its thread, from a picture of the state, so that nobody's client waits; and each has a bounded part
-//! of what there is, whose end says where the next begins.
+//! The admin door's data pages, on which operators with full read access browse the state of all realms.
 //!
-//! Keys and values are bytes. In JSON they are strings with a letter for each byte, in requests percent-encoded.
+//! The admin thread builds each page from a picture of the state, so clients are not delayed. A page has a limited number of rows
+//! and a cursor for the next page.
+//!
+//! Keys and values are bytes. JSON responses use one character per byte, and requests use percent-encoding.
 
 mod alarms;
 mod catalog;
@@ -26,52 +27,51 @@ pub use top::Top;
 
 use super::Seen;
 
-/// Rows of one page.
+/// The most rows on one page.
 const ROWS: usize = 200;
-/// Bytes of a value that are shown.
+/// The most bytes of a value that a page shows.
 const VALUE_MAX: usize = 64 << 10;
 
-/// Shown what the loop with the state sees, and asked by the admin door's thread.
+/// Hands pictures of the state from the apply stage's thread to the admin thread.
 #[derive(Default)]
 pub struct Browser {
     alarms: alarms::Alarms,
-    /// Users of the keys are switched on.
+    /// Authentication is enabled in the `kv` realm.
     has_users: AtomicBool,
-    /// There are tokens of the catalog, also if this node serves no clients that show them.
+    /// The catalog has ACL tokens, even if this node serves no Consul clients.
     has_tokens: AtomicBool,
     owners: Owners,
-    /// Pictures that were asked for, and the newest that was made.
+    /// The number of the latest request. `made` holds the newest picture and the number of the request that it answers.
     asked: AtomicU64,
     made: Mutex<(u64, Option<Picture>)>,
 }
 
-/// The state of one moment. Making one costs next to nothing; as long as somebody has it, writes copy the pages that they
-/// touch.
+/// A copy-on-write view of the state. It is cheap to create, but writes must copy the pages that they touch while it exists.
 #[derive(Clone)]
 pub struct Picture {
     tree: Arc<realms::tree::Picture>,
     keys: Arc<kv::Picture>,
     catalog: Arc<realms::catalog::State>,
-    /// Only if somebody has asked for it.
+    /// Present only for the pages in `OF_OWNERS`.
     owned: Option<Arc<Owned>>,
 }
 
-/// Pages that show whose ephemerals there are.
+/// The pages that need a scan of the ephemeral znodes.
 const OF_OWNERS: [&str; 2] = ["sessions", "locks"];
 
-/// What a page is asked for.
+/// The query parameters of a page.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Wish {
-    /// What to show, or what all keys begin with.
+    /// The item to show, or the prefix of the keys to list.
     at: Vec<u8>,
-    /// The last row of the page before.
+    /// The last row of the previous page.
     after: Vec<u8>,
-    /// 0: as it is now.
+    /// 0 means the current revision.
     revision: u64,
 }
 
 impl Browser {
-    /// After each turn, so that nothing here may take long.
+    /// Takes a picture if one was requested. Runs after every turn, so it must be quick.
     pub fn see(&self, seen: &Seen<'_>) {
         let machine = seen.machine;
         self.alarms.see(machine.kv());
@@ -90,19 +90,19 @@ impl Browser {
         }
     }
 
-    /// How the state protects its data. `None`: it does not.
+    /// Describes the access control that the state has enabled, if any.
     pub fn guard(&self) -> Option<&'static str> {
         let is_set = |flag: &AtomicBool| flag.load(Ordering::Acquire);
         let users = is_set(&self.has_users).then_some("the users of etcd's clients are switched on");
         users.or_else(|| is_set(&self.has_tokens).then_some("there are tokens for Consul's clients"))
     }
 
-    /// What is wrong with the state, and what to do about it.
+    /// The active alarms, each as a description and advice.
     pub fn troubles(&self) -> Vec<(String, String)> {
         self.alarms.troubles()
     }
 
-    /// Asks for a picture to make this page from; the loop with the state is to be woken.
+    /// Requests a picture for this page and returns the request's number. The caller must wake the apply stage's thread.
     pub fn ask(&self, page: &str) -> u64 {
         if OF_OWNERS.contains(&page) {
             self.owners.ask();
@@ -110,13 +110,13 @@ impl Browser {
         self.asked.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// `None`: it is not made yet, or somebody else has taken it, and another is asked for.
+    /// Takes the requested picture, or returns `None` if it is not ready. If another caller has taken it, requests a new one.
     pub fn take(&self, page: &str, asked: &mut u64) -> Option<Picture> {
         let mut made = self.made.lock().expect("nobody panics with it");
         if made.0 < *asked {
             return None;
         }
-        // Nobody keeps one that nobody looks at: see `Picture`.
+        // Do not keep a copy, because a live picture slows down writes.
         let picture = made.1.take().filter(|picture| picture.owned.is_some() || !OF_OWNERS.contains(&page));
         if picture.is_none() {
             *asked = self.ask(page);
@@ -126,7 +126,7 @@ impl Browser {
 }
 
 impl Picture {
-    /// A page by its name; `None`: there is none of that name, or nothing at that place.
+    /// Builds the named page. Returns `None` if the page or the requested item does not exist.
     pub fn show(&self, name: &str, query: &str) -> Option<Value> {
         let wish = Wish::of(query)?;
         match name {
@@ -162,17 +162,17 @@ impl Wish {
     }
 }
 
-/// A letter for each byte.
+/// Maps each byte to the character with the same code.
 fn letters(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-/// A value, or as much of it as is shown, and its whole length.
+/// The first `VALUE_MAX` bytes of a value, and its full length.
 fn value(bytes: &[u8]) -> Value {
     json!({ "length": bytes.len(), "bytes": letters(&bytes[..bytes.len().min(VALUE_MAX)]) })
 }
 
-/// Rows, and where the next page begins: `more` says that there is one.
+/// A page of rows. If `more` is set, `last` becomes the cursor for the next page.
 fn page(rows: Vec<Value>, last: &[u8], more: bool) -> Value {
     json!({ "rows": rows, "next": more.then(|| letters(last)) })
 }

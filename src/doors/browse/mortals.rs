@@ -1,4 +1,4 @@
-//! What operators may end: it is done by a command in the log, as its own client would do it.
+//! Sessions and leases that an operator can end. This uses the same log command that their client would send.
 
 use quorate_realms::catalog::ops::Op as Entry;
 use quorate_realms::catalog::records::Id;
@@ -13,15 +13,15 @@ use crate::Write;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mortal {
-    /// Of a client of ZooKeeper.
+    /// A ZooKeeper session.
     Session(u64),
     Lease(u64),
-    /// A session of Consul.
+    /// A Consul session.
     Holder(Id),
 }
 
 impl Mortal {
-    /// By its id, as it is shown: a session of Consul is a UUID.
+    /// Parses a session id: a UUID for Consul, a hexadecimal number for ZooKeeper.
     pub fn session(id: &str) -> Option<Mortal> {
         let digits: String = id.chars().filter(|sign| *sign != '-').collect();
         match id.len() {
@@ -34,7 +34,7 @@ impl Mortal {
         u64::from_str_radix(id, 16).ok().map(Mortal::Lease)
     }
 
-    /// The command, and its payload.
+    /// The command that ends this session or lease, and its payload.
     pub fn end(&self) -> (Write, Vec<u8>) {
         let write = |realm, kind| Write { realm, kind, feature: 0, principal: 0, session: 0, request: 0 };
         match *self {

@@ -1,5 +1,4 @@
-//! Whose ephemerals there are, and who stands in line by them. The state has them by session, so they are gone through a slice
-//! a turn, when somebody asks.
+//! Scans the ephemeral znodes to count them per session and to find lock queues. The scan runs on request, one slice per turn.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,13 +8,13 @@ use quorate_realms::tree::{Tree, paths};
 
 use super::top::Top;
 
-/// Ephemerals of one turn, and of all turns for one question.
+/// The most ephemeral znodes scanned in one turn. `MOST` limits the whole scan.
 const SLICE: usize = 1_000;
 const MOST: usize = 200_000;
-/// Lines that are kept apart.
+/// The most lock queues that a scan records.
 const LINES: usize = 10_000;
 
-/// Those who want the same, by when they came. The first of them has it.
+/// The queue of one lock: the number of contenders, the lowest sequence number, and its owner, who holds the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Line {
     pub people: u64,
@@ -25,7 +24,7 @@ pub struct Line {
 
 pub type Lines = BTreeMap<Vec<u8>, Line>;
 
-/// `who` has come as number `came`.
+/// Adds the session or lease `who`, with sequence number `came`, to the queue of lock `name`.
 pub fn stand(lines: &mut Lines, name: &[u8], came: u64, who: u64) {
     if let Some(line) = lines.get_mut(name) {
         line.people += 1;
@@ -42,7 +41,7 @@ pub struct Owned {
     /// Sessions by how many ephemerals they have.
     pub sessions: Top<u64>,
     pub lines: Lines,
-    /// The session under way, its last path, and how many it has so far.
+    /// The scan's position, as session and path. `count` is that session's number of znodes so far.
     at: (u64, Vec<u8>),
     count: u64,
     seen: usize,
@@ -60,7 +59,7 @@ impl Owners {
         self.is_wanted.store(true, Ordering::Release);
     }
 
-    /// The next slice, if somebody asks. False: it was not the last.
+    /// Scans the next slice if a scan was requested. Returns false while the scan is unfinished.
     pub fn see(&self, tree: &Tree) -> bool {
         if !self.is_wanted.load(Ordering::Acquire) {
             return true;
@@ -74,14 +73,14 @@ impl Owners {
         true
     }
 
-    /// Given out once.
+    /// Takes the result of the last scan.
     pub fn take(&self) -> Option<Arc<Owned>> {
         self.found.lock().expect("nobody panics with it").take()
     }
 }
 
 impl Owned {
-    /// True: that was all.
+    /// Scans one slice. Returns true when the scan is finished.
     fn go_on(&mut self, tree: &Tree) -> bool {
         let mut last = None;
         let mut left = SLICE;
@@ -116,8 +115,8 @@ impl Owned {
     }
 }
 
-/// Of a node as the recipes for locks and elections make it: what it is about, and its number there. Other numbered
-/// ephemerals are members of something, and wait for nobody.
+/// If the path looks like part of a lock or election recipe, returns the lock's path and the znode's sequence number. Other
+/// sequential ephemeral znodes usually mark group members, which are not waiters.
 pub fn place_in_line(path: &[u8]) -> Option<(&[u8], u64)> {
     const WORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
     let (above, name) = paths::split(path);

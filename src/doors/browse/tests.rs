@@ -17,7 +17,7 @@ fn apply(machine: &mut Machine, realm: RealmId, kind: u8, payload: &[u8]) {
     apply_by(machine, realm, kind, 0, payload);
 }
 
-/// In the name of a session; returns the reply.
+/// Applies a command on behalf of a session and returns the reply.
 fn apply_by(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, payload: &[u8]) -> Vec<u8> {
     let envelope = Envelope { realm: realm as u8, kind, session, ..Envelope::default() };
     let (command, mut effects) = (Command { envelope, payload }, Effects::of(true));
@@ -25,7 +25,7 @@ fn apply_by(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, paylo
     effects.reply
 }
 
-/// What a page shows of the machine as it is.
+/// Builds a page from the machine's current state.
 fn shown(browser: &Browser, machine: &Machine, page: &str, query: &str) -> Value {
     let mut asked = browser.ask(page);
     loop {
@@ -41,7 +41,7 @@ fn see(browser: &Browser, machine: &Machine) {
     browser.see(&Seen { now: Nanos(0), standing: &standing, machine });
 }
 
-/// All rows of a list, by the pages that lead from one to the next.
+/// Collects the rows of all pages of a list by following the cursors.
 fn all(picture: &Picture, name: &str, at: &str, row: &str) -> Vec<String> {
     let (mut rows, mut after) = (Vec::new(), String::new());
     loop {
@@ -114,7 +114,7 @@ fn create(machine: &mut Machine, session: u64, path: &str, flags: i32) {
 const EPHEMERAL: i32 = 1;
 const IN_LINE: i32 = 3;
 
-/// Rows of a page: the fields of these names.
+/// The named fields of each row of a page.
 fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     page["rows"].as_array().unwrap().iter().map(|row| names.map(|name| text(&row[name]))).collect()
@@ -133,7 +133,7 @@ fn who_holds_most_comes_first_and_can_be_ended() {
     create(&mut machine, idle, "/jobs", 0);
     create(&mut machine, first, "/jobs/a-lock-", IN_LINE);
     create(&mut machine, second, "/jobs/b-lock-", IN_LINE);
-    // More than one turn looks at.
+    // More znodes than one turn scans.
     (0..2_500).for_each(|nth| create(&mut machine, second, &format!("/own-{nth}"), EPHEMERAL));
     for lease in [0x1f, 0x2f] {
         let grant = ops::Grant { lease, ttl_s: 60 };
@@ -190,7 +190,7 @@ fn a_keys_history_is_told_a_page_at_a_time_as_far_as_it_can_be_read() {
     let delete = ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() };
     apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Delete(delete).encode());
     let page = shown(&browser, &machine, "history", "at=k");
-    // Revisions begin with 2.
+    // The first write has revision 2.
     let newest = ROWS + 22;
     let told = rows(&page, ["revision", "put"]);
     assert_eq!((told.len(), &told[0]), (ROWS, &[newest.to_string(), "null".into()]));

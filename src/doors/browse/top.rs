@@ -1,11 +1,11 @@
-//! The largest of many, no more than a page of them.
+//! Selects the largest items for one page.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::ROWS;
 
-/// What is offered stays for as long as fewer than a page cost more.
+/// Keeps the `ROWS` items with the highest cost.
 #[derive(Clone, Debug)]
 pub struct Top<T>(BinaryHeap<Reverse<(u64, T)>>);
 
@@ -26,7 +26,7 @@ impl<T: Ord> Top<T> {
         }
     }
 
-    /// The largest first.
+    /// The items in order of decreasing cost.
     pub fn into_rows(self) -> impl Iterator<Item = (u64, T)> {
         self.0.into_sorted_vec().into_iter().map(|Reverse(row)| row)
     }

@@ -1,4 +1,4 @@
-//! Znodes: one with all that is known of it, and the children of one.
+//! Pages for a znode's details and for its children.
 
 use quorate_base::date;
 use quorate_realms::tree::acl::{entries, perm};
@@ -56,7 +56,7 @@ fn kind(kind: Kind) -> String {
     }
 }
 
-/// Of a digest only whose it is: who has the rest can try passwords on it.
+/// Formats an ACL entry. Omits the hash of a digest id, because it would allow offline password guessing.
 fn allowed(entry: AclEntry<'_>) -> Value {
     let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let (scheme, mut id) = (text(entry.scheme), text(entry.id));

@@ -1,4 +1,4 @@
-//! How many connections each address has, over all lanes of a node.
+//! Counts the connections from each IP address, across all lanes of a node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::sync::Mutex;
 pub struct Addresses(Mutex<BTreeMap<IpAddr, u32>>);
 
 impl Addresses {
-    /// One more connection from there: how many there are now.
+    /// Counts a new connection and returns the address's total.
     pub fn come(&self, ip: IpAddr) -> u32 {
         let mut addresses = self.0.lock().expect("nobody panics while counting");
         let count = addresses.entry(ip.to_canonical()).or_default();

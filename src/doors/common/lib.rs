@@ -1,22 +1,21 @@
-//! The doors: one wire protocol each over one realm, and what they share with the stage that carries them.
+//! The interface between the edge stage and the doors. Each door implements one wire protocol.
 //!
-//! A `Door` is what all sessions of one protocol on one edge lane have in common (watch tables, session maps); a
-//! session is one connection's state. Neither sees a socket, a thread, a clock or a lane. The edge stage calls
-//! them; they answer through `Cx`.
+//! Start with [`Door`], which holds the state that one protocol's sessions share on one edge lane, such as watch tables. A
+//! *session* here is the state of one connection. Doors and sessions have no access to sockets, threads, clocks or lanes: the
+//! edge stage calls them, and they act through [`Cx`]. [`Server`] is the node-wide part of a door.
 //!
-//! - **Writes** go into the log: `Cx::write` appends the envelope and lets the door append the payload behind
-//!   it, in the memory that travels to the order stage. The outcome comes back through `on_outcome` with the
-//!   token that the door chose, in the order of writing, and after every change that the write caused or that
-//!   came before it was announced through `on_changes`.
-//! - **Reads** are queries in the realm's own form. Local ones are answered from this node's state as it is then,
-//!   linearizable ones after a quorum check. Answers of one level come in order; between levels nothing is
-//!   promised. A local read shows no write that its lane issued later, but does not wait for those before it, unless
-//!   it names one (`Cx::read_after`): then its answer comes behind that write's outcome and in front of the next.
-//!   So a session that owes its client FIFO (zk) issues reads and writes as they come.
-//! - **Replies** are bytes appended to `Cx::out`; they go out in one send at the end of the turn.
-//! - **Back-pressure**: `Cx::admits` says whether another request may enter. If not, `on_bytes` leaves the frame
-//!   and says `Stop::Permits`; it is offered again, oldest connection first, when permits come back. A request
-//!   that a session had admitted earlier and queued itself needs no second asking.
+//! - **Writes** go into the log. `Cx::write` appends an envelope and the door's payload directly to the buffer for the order
+//!   stage. `on_outcome` later receives the result with a token that the door chose. Outcomes arrive in the order of the writes,
+//!   each after `on_changes` has delivered the changes of that write and all earlier ones.
+//! - **Reads** are queries in the realm's own encoding. A local read uses this node's current state, and a linearizable read
+//!   first waits for a quorum check. Answers arrive in order within each level, but not across levels. A local read never shows a
+//!   later write of its lane. It waits for an earlier write only if `Cx::read_after` names one, and is then answered between that
+//!   write's outcome and the next. A session that must keep FIFO order, as in ZooKeeper, can therefore issue reads and writes as
+//!   they arrive.
+//! - **Responses** are bytes appended to `Cx::out`. They are sent together at the end of the turn.
+//! - **Back-pressure**: if `Cx::admits` returns false, `on_bytes` leaves the frame unread and returns `Stop::Permits`. When
+//!   permits are free again, the edge offers the waiting frames, oldest connection first. A request that a session has already
+//!   admitted and queued needs no second check.
 
 mod addresses;
 mod link;
@@ -42,8 +41,8 @@ use quorate_state::RealmId;
 pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Worker};
 pub use standing::{Pulse, Standing};
 
-/// Lists that are made for one connection at a time, beyond which it is not read: each may be a millisecond's work, and all that
-/// its client leaves unread.
+/// The most pending list requests per connection. At this limit the door stops reading, because each list can cost a millisecond
+/// and produce a large response that the client may not read.
 pub const LISTS_MAX: usize = 4;
 
 /// How fresh a read must be.
@@ -55,99 +54,100 @@ pub enum Level {
     Linearizable,
 }
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome<'a> {
-    /// Applied in the batch `at`; the reply is the realm's, in the form that this door's realm writes.
+    /// The write was applied in batch `at`. `reply` is in the realm's encoding.
     Done { at: Index, reply: &'a [u8] },
-    /// It may or may not have been applied: this node cannot know. Answer with the protocol's time-out or
-    /// connection loss, or hang up; never with an error that says "not done".
+    /// This node cannot determine whether the write was applied. Respond with the protocol's timeout or connection-loss error, or
+    /// close the connection. Never report a definite failure.
     Unknown,
 }
 
-/// What became of a read.
+/// The result of a read.
 #[derive(Clone, Copy)]
 pub enum Answer<'a> {
     Found(&'a [u8]),
-    /// All keys as they are now, to be read at leisure: see `ops::PICTURE`.
+    /// A picture of all keys, which the door can read over several turns. See `ops::PICTURE`.
     Picture(&'a Arc<Picture>),
-    /// The tree as it is now, to answer this query from: it is more than a turn's work.
+    /// A picture of the tree and the query, which takes more than one turn. The door runs the query itself.
     Tree(&'a Arc<tree::Picture>, &'a [u8]),
-    /// The catalog as it is now, to be read at leisure: the answer to every query of its realm.
+    /// A picture of the catalog. The catalog realm answers every query this way.
     Catalog(&'a Arc<catalog::State>),
-    /// What has become of a change of members.
+    /// The result of a membership change.
     Changed(Verdict),
-    /// A linearizable read that no quorum confirmed in time. It may be asked again.
+    /// No quorum confirmed this linearizable read in time. It is safe to retry.
     Unconfirmed,
 }
 
-/// Why `on_bytes` took no more.
+/// Why `on_bytes` stopped consuming input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// All whole frames are taken. The one that begins at the first byte left needs this many bytes in all as
-    /// far as is known (at least one more than are there); `on_bytes` is not called before they have come.
+    /// The next frame is incomplete. It needs at least this many bytes in total, which must be more than are available.
+    /// `on_bytes` is not called again until they have arrived.
     Frame(usize),
-    /// `Cx::admits` was false in front of a whole frame.
+    /// A complete frame is waiting, but `Cx::admits` returned false.
     Permits,
-    /// The session wants nothing more now: its handshake is in the log, or its own window is full. Offered again
-    /// after the next outcome, answer or `on_visit` of this session.
+    /// The session cannot accept a request now, for example because its handshake is pending or its window is full. The edge
+    /// offers the input again after the session's next outcome, answer or `Crowd::visit`.
     Session,
 }
 
-/// What a connection costs its node besides its requests, and which session of its protocol it speaks for; 0: none.
+/// A connection's number of watches and its protocol-level session id, which is 0 if it has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Client {
     pub watches: usize,
     pub session: u64,
 }
 
-/// The sessions of one door, for what comes from outside any one connection.
+/// Gives a door access to its sessions while it handles an event that belongs to no single connection.
 pub trait Crowd<S> {
-    /// Calls `f` for the session in `conn`; `false` if it is gone or another door's.
+    /// Calls `f` with the session of `conn`. Returns false if the connection is closed or belongs to another door.
     fn visit(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool;
 
-    /// Calls `f` with what a session has, but for the door itself: nothing that it appends goes anywhere. Outcomes come
-    /// through `Door::on_own_outcome`, answers through `Door::on_own_answer`.
+    /// Calls `f` with a context for the door's own requests. Its output is discarded. Results arrive through
+    /// `Door::on_own_outcome` and `Door::on_own_answer`.
     fn speak(&mut self, f: impl FnOnce(&mut Cx<'_>));
 
-    /// Counts one more step of the work that a turn may do, as long as writing so many bytes. False: it is for the next one.
+    /// Charges one step to the turn's budget, plus the cost of writing `bytes` bytes. Returns false if the step must wait for the
+    /// next turn.
     fn has_time(&mut self, bytes: usize) -> bool;
 }
 
-/// What a listener wants of TLS, on a node that has certificates.
+/// How a listener uses TLS on a node that has certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tls {
-    /// Nothing: it is in the clear on every node.
+    /// The listener never uses TLS.
     Off,
-    /// That nobody listens in. Who its clients are, they can prove in the protocol.
+    /// TLS provides encryption. Clients can authenticate within the protocol.
     Secrecy,
-    /// Who its clients are. Other hosts may reach it only if each client must show a certificate.
+    /// TLS also authenticates clients. The listener may be reachable from other hosts only if client certificates are required.
     Identity,
 }
 
 /// A listener, as its door describes it.
 #[derive(Debug)]
 pub struct ListenerSpec {
-    /// Of the flag that says where it listens, in messages and, with `_` for `-`, in `cluster.json`.
+    /// The name of the flag that sets the address. Also used in messages and, with `_` for `-`, in `cluster.json`.
     pub name: &'static str,
     pub tls: Tls,
-    /// In TLS clients are told that they may speak HTTP/2.
+    /// The TLS handshake offers HTTP/2.
     pub http2: bool,
-    /// Its port at the first node of `quorate dev`; `None`: it is off there.
+    /// The port on the first node of `quorate dev`, or `None` if the listener is off there.
     pub dev_port: Option<u16>,
-    /// Datagrams are taken at the same port.
+    /// The listener also receives datagrams on the same port.
     pub datagrams: bool,
 }
 
 /// One protocol on one edge lane.
 pub trait Door {
-    /// One connection's state. It should be small: there are 50,000 idle ones.
+    /// One connection's state. Keep it small, because a node may have 50,000 idle connections.
     type Session;
 
-    /// `ports::Listener::nth` counts them.
+    /// The door's listeners, indexed by `ports::Listener::nth`.
     const LISTENERS: &'static [ListenerSpec];
 
-    /// A connection was taken at one of the door's listeners. `by`: whom its certificate names, if it has shown one.
+    /// Creates the session for an accepted connection. `by` is the identity in the client's certificate, if it sent one.
     fn open(
         &mut self,
         cx: &mut Cx<'_>,
@@ -156,38 +156,37 @@ pub trait Door {
         by: Option<&Identity>,
     ) -> Self::Session;
 
-    /// Takes whole frames off the front of `bytes`, which always begins at a frame's first byte. What is not
-    /// taken is kept and offered again, with what has come since. Malformed input: reply with the protocol's
-    /// error where the frame's end is known, else `Cx::hang_up`.
+    /// Consumes complete frames from `bytes`, which always starts at a frame boundary. The edge keeps the rest and offers it
+    /// again with later input. For malformed input, respond with the protocol's error if the end of the frame is known, and call
+    /// `Cx::hang_up` otherwise.
     fn on_bytes(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken;
 
-    /// Datagrams have come to a listener that takes them, or answers to what was sent by `Listener::to_ask`. Whatever is sent
-    /// in return goes by `Cx::send_datagram`.
+    /// Handles datagrams received on a listener, including responses to those sent through `Listener::to_ask`. Respond with
+    /// `Cx::send_datagram`.
     fn on_datagrams(&mut self, at: Listener, all: &Datagrams, crowd: &mut impl Crowd<Self::Session>) {
         let _ = (at, all, crowd);
     }
 
-    /// The outcome of the write that carried `token`. Not called for connections that are gone.
+    /// Handles the outcome of the write that carried `token`. Not called for closed connections.
     fn on_outcome(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>);
 
-    /// The answer to the read that carried `token`. Not called for connections that are gone.
+    /// Handles the answer to the read that carried `token`. Not called for closed connections.
     fn on_answer(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>);
 
-    /// The time set by `Cx::alarm` has come.
+    /// Called at the time set by `Cx::alarm`.
     fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>);
 
-    /// This node has begun, or ceased, to hear from a leader that a quorum follows. Every session is told, in
-    /// slices over several turns; `Cx::serving` has the new value at once. A session that has not been told yet
-    /// must not answer heartbeats as alive: it looks at `Cx::serving`.
+    /// Called when this node gains or loses contact with a leader that has a quorum. The calls for all sessions are spread over
+    /// several turns, but `Cx::serving` changes at once. A session must therefore check `Cx::serving` before it answers a
+    /// heartbeat.
     fn on_serving(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>);
 
-    /// The connection is gone, whoever ended it: forget what the door keeps about it, and leave what takes long to
-    /// `on_deadline`.
+    /// Called when either side has closed the connection. Release its state, and defer lengthy cleanup to `on_deadline`.
     fn on_ended(&mut self, session: &mut Self::Session, conn: ConnId);
 
-    /// One command of batch `at` changed the realm: tell whoever watches. The bytes are the realm's `changes`.
-    /// Called for each realm that this door `serves`, in log order, before the command's own outcome. False: the crowd has
-    /// no time left, and this is to be called again with the same changes, before anything else is passed on.
+    /// Notifies watchers of the changes that one command of batch `at` made, given in the realm's encoding. Called for each realm
+    /// that this door `serves`, in log order, before the command's outcome. Returns false if the turn's budget ran out. The edge
+    /// then calls again with the same changes before it delivers anything else.
     fn on_changes(
         &mut self,
         at: Index,
@@ -196,57 +195,57 @@ pub trait Door {
         crowd: &mut impl Crowd<Self::Session>,
     ) -> bool;
 
-    /// The leader says that this session or lease, which some node's `Cx::touch` named, is gone or being
-    /// expired. May come after the answer of a linearizable read that was issued after the touch.
+    /// Called when the leader reports that a session or lease named in a `Cx::touch` has ended or is expiring. The call may
+    /// follow the answer to a linearizable read that was issued after the touch.
     fn on_gone(&mut self, realm: RealmId, id: u64, crowd: &mut impl Crowd<Self::Session>);
 
-    /// The state was replaced by a snapshot: there will be no changes for what lies between. Called before any
-    /// answer or change of the new state.
+    /// Called when a snapshot has replaced the state, before any answer or change from the new state. The skipped changes are
+    /// never delivered.
     fn on_jump(&mut self, crowd: &mut impl Crowd<Self::Session>) {
         let _ = crowd;
     }
 
-    /// Whether changes (and gone ids) of this realm are of interest here.
+    /// Whether this door needs `on_changes` and `on_gone` for this realm.
     fn serves(&self, realm: RealmId) -> bool;
 
-    /// What this node has to say to the cluster, once it serves, through one of its lanes. Called again whenever the
-    /// standing changes. Nobody waits for the outcomes.
+    /// Lets the door write this node's settings to the log. Called on one lane once the node is serving, and again whenever the
+    /// standing changes. The outcomes are discarded.
     fn announce(&mut self, cx: &mut Cx<'_>) {
         let _ = cx;
     }
 
-    /// A turn of the lane begins.
+    /// Called at the start of each turn of the lane.
     fn on_turn(&mut self, now: Nanos) {
         let _ = now;
     }
 
-    /// The outcome of a write that the door has made through `Crowd::speak`.
+    /// Handles the outcome of a write that the door issued through `Crowd::speak`.
     fn on_own_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Self::Session>) {
         let _ = (token, outcome, crowd);
     }
 
-    /// The answer to a read that the door has made so.
+    /// Handles the answer to a read that the door issued through `Crowd::speak`.
     fn on_own_answer(&mut self, token: u64, answer: Answer<'_>, crowd: &mut impl Crowd<Self::Session>) {
         let _ = (token, answer, crowd);
     }
 
-    /// What operators are told of one of its clients.
+    /// Describes a connection for the admin pages.
     fn client(&self, session: &Self::Session, conn: ConnId) -> Client {
         let _ = (session, conn);
         Client::default()
     }
 
-    /// (Watches, leases kept alive) of the `kv` realm.
+    /// The numbers of `kv` watches and of leases kept alive.
     fn gauges(&self) -> (usize, usize) {
         (0, 0)
     }
 
-    /// When the door itself, not a session, has something to do. `Nanos::MAX`: nothing.
+    /// When `on_deadline` is due, or `Nanos::MAX` for never.
     fn deadline(&self) -> Nanos {
         Nanos::MAX
     }
 
-    /// That time has come. Bounded work; what is left keeps `deadline` in the past.
+    /// Does a bounded amount of the door's own work. If work remains, `deadline` must stay in the past.
     fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Self::Session>) {
         let _ = (now, crowd);
     }

@@ -1,30 +1,30 @@
-//! One connection's side of a `Cx`, kept by the edge: what waits to go out, whether it is to end, when it is called.
+//! The per-connection part of a `Cx`, owned by the edge: buffered output, the close request and the alarm.
 //!
-//! Output gathers in pieces. A client that does not read may have thousands of them, and yet nothing moves, copies or
-//! sends more at a time than one piece and the reply that ended it.
+//! Output is buffered in pieces. A client that does not read may accumulate thousands of them, but no operation copies or sends
+//! more than one piece at a time.
 
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
 
-/// A piece that is longer takes no further reply.
+/// A piece that has reached this size takes no further responses.
 pub const PIECE: usize = 64 << 10;
 
 #[derive(Debug)]
 pub struct Link {
-    /// The last piece, to which replies are appended. Owns memory only while it holds something.
+    /// The last piece, to which responses are appended. It owns memory only while it holds output.
     out: Vec<u8>,
-    /// Those before it. Most connections never have any.
+    /// The earlier pieces. Most connections never have any.
     full: Option<Box<Full>>,
-    /// Bytes that the session keeps back, to go out behind something that is not ready.
+    /// Bytes of output that the session holds back behind an unfinished response.
     pub kept_back: usize,
-    /// Set: the session wants the connection closed after its output.
+    /// If set, the connection is closed for this reason after its output is sent.
     pub closing: Option<&'static str>,
     /// When `on_alarm` is due.
     pub alarm: Nanos,
-    /// It is due as soon as something has gone out.
+    /// The alarm also fires as soon as some output has been sent.
     pub awaits_reader: bool,
-    /// It is due as soon as another request may enter.
+    /// The alarm also fires as soon as the lane admits requests again.
     pub awaits_permit: bool,
 }
 
@@ -49,12 +49,12 @@ impl Default for Link {
 }
 
 impl Link {
-    /// Bytes that wait.
+    /// The number of buffered bytes.
     pub fn unsent(&self) -> usize {
         self.out.len() + self.full.as_ref().map_or(0, |full| full.bytes)
     }
 
-    /// Where the next reply goes; `fresh` gives an empty buffer.
+    /// The buffer for the next response. `fresh` supplies an empty buffer if one is needed.
     pub fn out(&mut self, fresh: impl FnOnce() -> Vec<u8>) -> &mut Vec<u8> {
         if self.out.len() >= PIECE {
             let full = self.full.get_or_insert_default();
@@ -67,7 +67,7 @@ impl Link {
         &mut self.out
     }
 
-    /// The oldest piece, to be sent.
+    /// Takes the oldest piece for sending.
     pub fn next_piece(&mut self) -> Option<Vec<u8>> {
         let Some(full) = &mut self.full else {
             return (!self.out.is_empty()).then(|| std::mem::take(&mut self.out));
@@ -80,7 +80,7 @@ impl Link {
         Some(piece)
     }
 
-    /// Forgets what has not gone out. Returns the buffer that may be used again.
+    /// Discards the unsent output and returns a buffer for reuse.
     pub fn forget_output(&mut self) -> Vec<u8> {
         self.full = None;
         std::mem::take(&mut self.out)

@@ -1,8 +1,8 @@
-//! What an edge lane gathers from its sessions in one turn, and who waits for what.
+//! The requests that an edge lane collects from its sessions, and the connections that wait for the results.
 //!
-//! Writes gather in the very bytes that go to the order stage; nothing is allocated per operation. A write is
-//! known by its sequence, which is gapless, so the waiting ones are a queue; reads come back in any order, so
-//! they lie in a slab. Both are bounded by permits.
+//! Writes are encoded directly into the buffer for the order stage, without an allocation per operation. They have consecutive
+//! sequence numbers and complete in order, so a queue tracks them. Reads complete in any order, so a slab tracks them. Permits
+//! limit both.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use quorate_state::{Envelope, RealmId};
 use crate::link::PIECE;
 use crate::{Level, Link, Numbered, Standing, Stop};
 
-/// How much one edge lane lets in.
+/// The admission limits of one edge lane.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Writes without an outcome.
@@ -25,7 +25,7 @@ pub struct Bounds {
     pub reads: usize,
     /// Bytes of queries gathered in one turn.
     pub query_bytes: usize,
-    /// Touches gathered in one turn; more are dropped and counted (a touch is soft: the next will do).
+    /// Touches gathered in one turn. Further touches are counted and dropped, which is safe because clients repeat them.
     pub touches: usize,
 }
 
@@ -41,7 +41,7 @@ impl Default for Bounds {
     }
 }
 
-/// What a door says of a write; the edge adds origin and sequence.
+/// The envelope fields that a door supplies. The edge adds the origin and the sequence number.
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
     pub realm: RealmId,
@@ -49,23 +49,23 @@ pub struct Write {
     /// The feature level that the command needs.
     pub feature: u16,
     pub principal: u32,
-    /// 0 where the door has none.
+    /// The protocol's session id, or 0.
     pub session: u64,
-    /// The client's number within its session; 0 for none.
+    /// The request's number within its session, or 0.
     pub request: u64,
 }
 
-/// A query under way: the edge knows by its tag who asked.
+/// A pending query. Its tag lets the edge find the requesting connection.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadItem {
     /// Returned with the answer.
     pub tag: u64,
     pub realm: u8,
-    /// Where its query ends; it begins where the one before it ends.
+    /// The end offset of the query's bytes. They start where the previous query ends.
     pub end: u32,
-    /// The write of this lane that the state must have; 0: none.
+    /// The sequence number of this lane's write that must be applied first, or 0.
     pub after: u64,
-    /// On whose behalf it is asked; 0: nobody's.
+    /// The user whose permissions apply, or 0 for an anonymous client.
     pub user: u32,
 }
 
@@ -76,13 +76,13 @@ pub struct Taken {
     pub stop: Stop,
 }
 
-/// What a session can ask for during a call.
+/// The context through which a session issues requests and writes responses during one call.
 pub struct Cx<'a> {
     pub now: Nanos,
     pub conn: ConnId,
-    /// Whether this node hears from a leader that a quorum follows.
+    /// Whether this node is in contact with a leader that has a quorum.
     pub serving: bool,
-    /// On whose behalf this call reads; 0: nobody's.
+    /// The user whose permissions apply to this call's reads, or 0 for an anonymous client.
     pub user: u32,
     link: &'a mut Link,
     pending: &'a mut PendingRequests,
@@ -99,18 +99,17 @@ struct Waiting {
 #[derive(Debug)]
 struct Asked {
     generation: u32,
-    /// The next free entry, where this one is free.
+    /// The next entry in the free list, if this one is free.
     next_free: u32,
     waiting: Option<Who>,
 }
 
-/// Who waits, for what and since when.
+/// The connection that waits for a read, with its token and start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Who {
     pub conn: ConnId,
     pub token: u64,
     pub since: Nanos,
-    /// Of a read.
     pub level: Level,
 }
 
@@ -126,19 +125,19 @@ const NONE: u32 = u32::MAX;
 /// The slot of writes and reads that belong to a door and not to a connection. The generation is the door's number.
 pub const NOBODY: u32 = u32::MAX;
 
-/// Buffers kept for reuse, and the largest worth keeping: a turn's replies to a busy connection fit.
+/// The most buffers kept for reuse. `POOLED_BYTES_MAX` limits their size, and fits one turn's responses to a busy connection.
 const POOL: usize = 256;
-/// So many are kept if they are small: an event for thousands of watchers needs one each.
+/// The higher limit for small buffers. An event for thousands of watchers needs one buffer each.
 const POOL_SMALL: usize = 4096;
 const SMALL: usize = 1 << 10;
 const POOLED_BYTES_MAX: usize = 2 * PIECE;
 
-/// One lane's gathering place.
+/// The pending requests of one edge lane.
 #[derive(Debug)]
 pub struct PendingRequests {
     origin: Origin,
     pub standing: Arc<Standing>,
-    /// The newest place of the log that this lane has heard of as applied.
+    /// The highest applied log index that this lane knows of.
     pub applied: Index,
     /// The next write's sequence.
     next: u64,
@@ -154,14 +153,14 @@ pub struct PendingRequests {
     reading: usize,
     pub touches: Vec<(u8, u64)>,
     pub touches_dropped: u64,
-    /// Commands and queries so far.
+    /// The number of commands and queries issued so far.
     pub issued: u64,
     pub evicted: Vec<(ConnId, &'static str)>,
-    /// Whose requests have timed out, and what they waited for.
+    /// Connections with a request that timed out, each with the reason.
     pub late: Vec<(ConnId, &'static str)>,
     pub changes: Vec<(u64, MemberChange)>,
     pub spent: usize,
-    /// By the listeners that they leave by.
+    /// Outgoing datagrams, grouped by listener.
     pub datagrams: Vec<(Listener, Datagrams)>,
     pool: Vec<Vec<u8>>,
 }
@@ -177,12 +176,12 @@ impl<'a> Cx<'a> {
         Cx { now, conn, serving, user: 0, link, pending }
     }
 
-    /// Whether another request may enter: a write or a read. Ask before each frame that makes one.
+    /// Whether the lane can accept another write or read. Check this before each frame that issues one.
     pub fn admits(&self) -> bool {
         self.pending.admits()
     }
 
-    /// `Door::on_alarm` is called once another request may enter, if that comes before the alarm.
+    /// Fires `Door::on_alarm` early, as soon as the lane admits requests again.
     pub fn alarm_when_admitted(&mut self) {
         self.link.awaits_permit = true;
     }
@@ -191,19 +190,18 @@ impl<'a> Cx<'a> {
         &self.pending.standing
     }
 
-    /// What this node has applied, as far as this lane has heard.
+    /// The highest applied log index that this lane knows of.
     pub fn applied(&self) -> Index {
         self.pending.applied
     }
 
-    /// Puts a command into the log. `payload` appends its bytes behind the envelope; nothing else may be done
-    /// to the vector. Returns the sequence; `token` comes back with the outcome.
+    /// Submits a command to the log and returns its sequence number. `payload` must only append to the vector. `token` is
+    /// returned with the outcome.
     pub fn write(&mut self, write: &Write, token: u64, payload: impl FnOnce(&mut Vec<u8>)) -> u64 {
         self.pending.write(self.now, write, self.conn, token, payload)
     }
 
-    /// Like `write`, but the outcome goes to the door of this session, through `Door::on_own_outcome`: the door hears
-    /// it even if the connection has ended by then.
+    /// Like `write`, but the outcome goes to `Door::on_own_outcome`, so it arrives even if the connection has closed.
     pub fn write_for_door<S: Numbered>(
         &mut self,
         write: &Write,
@@ -214,54 +212,54 @@ impl<'a> Cx<'a> {
         self.pending.write(self.now, write, door, token, payload)
     }
 
-    /// Asks the state. `query` appends the realm's form of the question; `token` comes back with the answer.
+    /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the answer.
     pub fn read(&mut self, realm: RealmId, level: Level, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let who = Who { conn: self.conn, token, since: self.now, level };
         self.pending.read(realm, who, self.user, 0, query);
     }
 
-    /// Asks the state of this node as it is between this write and the lane's next one; 0: as it is now. Either way
-    /// the answer shows no write of this lane that is issued later.
+    /// Issues a local read that runs between the write with sequence number `write` and the lane's next write. With 0, it runs on
+    /// the current state. The answer never shows a write that this lane issues later.
     pub fn read_after(&mut self, realm: RealmId, write: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let who = Who { conn: self.conn, token, since: self.now, level: Level::Local };
         self.pending.read(realm, who, self.user, write, query);
     }
 
-    /// Has the leader change the members, or make way; the answer is `Answer::Changed`.
+    /// Requests a membership change or a leadership transfer from the leader. The answer is `Answer::Changed`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
         let who = Who { conn: self.conn, token, since: self.now, level: Level::Linearizable };
         let tag = self.pending.ask(who);
         self.pending.changes.push((tag, change));
     }
 
-    /// Says that the client behind this session or lease was heard from. Softly: it reaches the leader a moment
-    /// later or is lost, and only a refusal is answered (`Door::on_gone`).
+    /// Sends a heartbeat for this session or lease to the leader. The heartbeat may be lost, and the leader responds only to
+    /// reject it (`Door::on_gone`).
     pub fn touch(&mut self, realm: RealmId, id: u64) {
         self.pending.touch(realm, id);
     }
 
-    /// Where replies are appended.
+    /// The buffer to which responses are appended.
     pub fn out(&mut self) -> &mut Vec<u8> {
         self.link.out(|| self.pending.pooled())
     }
 
-    /// The same, and how this node stands meanwhile.
+    /// Borrows `out` and `standing` together.
     pub fn out_and_standing(&mut self) -> (&mut Vec<u8>, &Standing) {
         let PendingRequests { pool, standing, .. } = &mut *self.pending;
         (self.link.out(|| pool.pop().unwrap_or_default()), standing)
     }
 
-    /// Bytes that wait to be sent, besides those the network has already.
+    /// The number of buffered output bytes that have not been passed to the network.
     pub fn out_len(&self) -> usize {
         self.link.unsent()
     }
 
-    /// So many bytes wait in the session itself, and count as output that the client leaves unread.
+    /// Reports how many bytes of output the session buffers itself. They count as output that the client has not read.
     pub fn keeps_back(&mut self, bytes: usize) {
         self.link.kept_back = bytes;
     }
 
-    /// Sends a datagram at the end of the turn. `write` appends its bytes, and touches none that are there.
+    /// Sends a datagram at the end of the turn. `write` must only append to the vector.
     pub fn send_datagram(&mut self, by: Listener, to: impl Into<Ends>, write: impl FnOnce(&mut Vec<u8>)) {
         let all = &mut self.pending.datagrams;
         let known = all.iter().position(|(name, _)| *name == by);
@@ -272,7 +270,7 @@ impl<'a> Cx<'a> {
         all[at].1.push(to, write);
     }
 
-    /// Closes this connection once what is in `out` has gone. No further byte is taken from it.
+    /// Stops reading from this connection, and closes it once the buffered output is sent.
     pub fn hang_up(&mut self, why: &'static str) {
         self.link.closing.get_or_insert(why);
     }
@@ -281,7 +279,7 @@ impl<'a> Cx<'a> {
         self.link.closing.is_some()
     }
 
-    /// What this call does takes as long as writing so many bytes: the lane's turn ends the sooner.
+    /// Charges work to the turn's budget, measured as the cost of writing this many bytes.
     pub fn spend(&mut self, bytes: usize) {
         self.pending.spent += bytes;
     }
@@ -291,18 +289,18 @@ impl<'a> Cx<'a> {
         self.pending.evicted.push((conn, why));
     }
 
-    /// A request of this client has had no answer in time. `why`: what it has waited for, in words for the log.
+    /// Logs that a request of this client has timed out. `why` describes what it was waiting for.
     pub fn timed_out(&mut self, why: &'static str) {
         self.pending.late.push((self.conn, why));
     }
 
-    /// Sets when `Door::on_alarm` is called; it replaces what was set before. `Nanos::MAX`: never. A time that
-    /// is not ahead means soon, not at once: a session must not keep its lane in a circle.
+    /// Schedules `Door::on_alarm`, replacing the previous alarm. `Nanos::MAX` cancels it. A time in the past is moved just after
+    /// now, so that a session cannot trap its lane in a loop.
     pub fn alarm(&mut self, at: Nanos) {
         self.link.alarm = at.max(Nanos(self.now.0 + 1));
     }
 
-    /// `Door::on_alarm` is called once some of what waits has gone out, if that comes before the alarm.
+    /// Fires `Door::on_alarm` early, as soon as some buffered output has been sent.
     pub fn alarm_when_read(&mut self) {
         self.link.awaits_reader = true;
     }
@@ -362,7 +360,7 @@ impl PendingRequests {
         (self.next - u64::from(count), count, std::mem::replace(&mut self.commands, spare))
     }
 
-    /// Who waits for `sequence`, which must be the oldest.
+    /// Completes the write `sequence`, which must be the oldest. Returns its connection, token and start time.
     pub fn settle(&mut self, sequence: u64) -> (ConnId, u64, Nanos) {
         assert_eq!(sequence, self.oldest(), "outcomes come in the order of the writes");
         let waiting = self.waiting.pop_front().expect("an outcome for a write that was never issued");
@@ -370,7 +368,7 @@ impl PendingRequests {
         (waiting.conn, waiting.token, waiting.since)
     }
 
-    /// Who asked under `tag`; `None` if that is answered already.
+    /// Completes the read with this tag and returns its requester. Returns `None` if it was already answered.
     pub fn answered(&mut self, tag: u64) -> Option<Who> {
         let (at, generation) = (tag as u32, (tag >> 32) as u32);
         let asked = self.asked.get_mut(at as usize).filter(|a| a.generation == generation)?;
@@ -459,7 +457,7 @@ impl PendingRequests {
         }
     }
 
-    /// An empty buffer, with memory if one is at hand.
+    /// An empty buffer, from the pool if possible.
     pub fn pooled(&mut self) -> Vec<u8> {
         self.pool.pop().unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! What a door asks of other hosts. A probe is a conversation that knows neither sockets nor time: `drive` carries it out,
-//! outside of the loops, and tells it what happens.
+//! Health probes that a door sends to other hosts. A probe is a state machine without sockets or clocks. `drive` performs its I/O
+//! outside the event loops and feeds the results back as events.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 
-/// A conversation to be carried out.
+/// A request to run a probe.
 pub struct Probe {
     pub talk: Box<dyn Talk>,
-    /// All of it takes no longer.
+    /// The time limit for the whole probe.
     pub timeout: Nanos,
     pub reach: Reach,
-    /// Called with the status that was found, and a text that says why.
+    /// Called with the resulting status and an explanation.
     pub done: Box<dyn FnOnce(&'static str, String) + Send>,
 }
 
@@ -26,22 +26,22 @@ pub enum Event<'a> {
     Begins,
     Connected,
     Heard(&'a [u8]),
-    /// The other side has hung up.
+    /// The remote side has closed the connection.
     Ended,
-    /// Nothing has come, and the time is over.
+    /// The timeout passed without input.
     Silence,
-    /// `answers`: somebody was there to say no.
+    /// An I/O error. `answers` is set if the host responded, for example by refusing the connection.
     Failed {
         why: String,
         answers: bool,
     },
-    /// A program has ended, by itself or not, and has written this.
+    /// A program has ended. Holds its exit code, unless it was killed, and its output.
     Exited(Option<i32>, &'a [u8]),
 }
 
 #[derive(Debug)]
 pub enum Step {
-    /// Leaves the connection that there is.
+    /// Opens a connection, closing the current one first.
     Connect(Place),
     Say(Vec<u8>),
     Listen,
@@ -54,27 +54,27 @@ pub enum Step {
 pub struct Place {
     pub host: String,
     pub port: u16,
-    /// By datagrams.
+    /// Use UDP instead of TCP.
     pub is_udp: bool,
     pub tls: Option<Tls>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// What the certificate must name; empty: the host.
+    /// The name that the certificate must have. If empty, the host name is used.
     pub name: String,
-    /// Anybody may answer.
+    /// Skip certificate verification.
     pub trusts_all: bool,
-    /// For HTTP/2.
+    /// Negotiate HTTP/2.
     pub is_http2: bool,
 }
 
-/// Where a probe may go, by whatever name or redirect.
+/// The addresses that a probe may connect to. Also applies after name resolution and redirects.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
-    /// To the server's own loopback, too.
+    /// Allows every address, including the server's own loopback.
     pub is_local: bool,
-    /// If there are any, nowhere else.
+    /// If not empty, allows only these networks.
     pub nets: Arc<[Net]>,
 }
 
@@ -94,7 +94,7 @@ impl Reach {
     }
 }
 
-/// Addresses that begin alike: `10.0.0.0/8`.
+/// A network in CIDR notation, such as `10.0.0.0/8`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Net {
     start: IpAddr,

@@ -1,5 +1,4 @@
-//! What the house asks of a door as the whole node has it: its keys in the configuration, what its lanes share, and what
-//! it shows to operators.
+//! The node-wide part of a door: its configuration, the state that its lanes share, and its admin pages and metrics.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -20,28 +19,28 @@ use super::{Door, Standing};
 pub trait Server: Sized + Send + Sync + 'static {
     /// Keys of the configuration, declared with `keys!`: each is a flag too.
     type Args;
-    /// The same, checked and complete.
+    /// The validated configuration, with defaults filled in.
     type Config: Clone + Debug;
     type Door: Door;
 
-    /// Where its pages begin that the admin door shows, such as `/commands`. What stands behind it names one.
+    /// The path prefix of this door's admin pages, such as `/commands`. The rest of a path is the page's name.
     const PAGES: Option<&'static str> = None;
 
-    /// Where it listens, and how it behaves. Touches nothing.
+    /// Validates the arguments and returns the listen addresses and the configuration. Has no side effects.
     fn check(args: &Self::Args, node: &NodeKeys<'_>) -> Result<(Places, Self::Config), BadConfig>;
 
-    /// The node starts.
+    /// Creates the server when the node starts.
     fn open(config: &Self::Config, host: &Host) -> Result<Self, BadConfig>;
 
-    /// The lane's door; `origin` stamps what it writes.
+    /// Creates the door of one lane. `origin` identifies that lane's writes.
     fn lane(&self, origin: Origin) -> Self::Door;
 
-    /// Called after each turn of the loop that has the state, for what is shown of it later.
+    /// Called after each turn of the apply stage's loop, to collect data for pages and metrics.
     fn see(&self, seen: &Seen<'_>) {
         let _ = seen;
     }
 
-    /// Called once, when all lanes are there: for a door that shows the house's numbers by names of its own.
+    /// Called once after all lanes exist. Lets a door publish the node's metrics under its own names.
     fn count(&self, house: &Arc<Counted>) {
         let _ = house;
     }
@@ -51,53 +50,54 @@ pub trait Server: Sized + Send + Sync + 'static {
         let _ = (now, text);
     }
 
-    /// How clients have to say who they are before they see data, if they have to.
+    /// Describes the authentication that clients need to read data, if any.
     fn guard(&self) -> Option<&'static str> {
         None
     }
 
-    /// A page's name in the audit, and the right that it takes.
+    /// A page's name in the audit log, and the permission that it requires.
     fn page(&self, name: &str) -> (&'static str, Right) {
         let _ = name;
         ("", Right::ReadAll)
     }
 
-    /// Has the loops make what a page shows; they are woken. `None`: all is there.
+    /// Requests a page's data from the event loops, which the caller then wakes. Returns the request's number, or `None` if no
+    /// data is needed.
     fn ask(&self, name: &str) -> Option<u64> {
         let _ = name;
         None
     }
 
-    /// They have made it.
+    /// Whether the loops have supplied the data for this request.
     fn has_answered(&self, asked: u64) -> bool {
         let _ = asked;
         true
     }
 
-    /// The page, with what is there.
+    /// Builds the page from the available data.
     fn show(&self, name: &str, now: Nanos) -> Page {
         let _ = (name, now);
         Page::default()
     }
 
-    /// For what takes too long for a lane: gets a thread of its own.
+    /// An optional worker with its own thread, for jobs that are too slow for a lane.
     fn worker(&self) -> Option<Worker> {
         None
     }
 }
 
-/// Where a door's listeners are.
+/// The addresses of a door's listeners.
 pub type Places = Vec<(Listener, SocketAddr)>;
 
-/// What doors may want to know of the node's own keys.
+/// The parts of the node's configuration that doors may need.
 pub struct NodeKeys<'a> {
     pub id: NodeId,
     pub data: &'a Path,
-    /// Where its peers find it.
+    /// The node's peer address.
     pub peer: Option<SocketAddr>,
-    /// It has certificates.
+    /// The node has TLS certificates.
     pub in_tls: bool,
-    /// What is said to all doors.
+    /// The arguments of all doors.
     pub doors: &'a [&'a dyn Any],
 }
 
@@ -108,18 +108,18 @@ impl NodeKeys<'_> {
     }
 }
 
-/// What a node that starts gives to its doors.
+/// The services that a starting node provides to its doors.
 pub struct Host {
     pub lanes: usize,
-    /// By the stages' clock.
+    /// The current time on the stages' monotonic clock.
     pub now: Nanos,
     pub wall_ms: fn() -> u64,
     pub random: fn() -> u64,
     /// Ends the process as the signal TERM does.
     pub stop: fn(),
-    /// Starts one.
+    /// Starts a health probe.
     pub probe: fn(Probe),
-    /// A file that the configuration names, or why it cannot be read.
+    /// Reads a file that the configuration names.
     pub read: fn(&Path) -> Result<Vec<u8>, String>,
 }
 
@@ -130,20 +130,20 @@ pub struct Seen<'a> {
     pub machine: &'a Machine,
 }
 
-/// What the house counts.
+/// The node's own metrics, for doors that republish them.
 pub struct Counted {
-    /// Writes memory, time and files of the process.
+    /// Writes the process's metrics for memory, CPU time and files.
     pub process: fn(&mut Text),
-    /// What batches wait for this node's disk, and until they are applied.
+    /// Latency histograms of batches: until durable on this node's disk, and until applied.
     pub disk: Published,
     pub apply: Published,
-    /// From the leader to each member and back, by node.
+    /// Round-trip times from the leader to each member, by node.
     pub trips: Arc<[Buckets]>,
     pub cluster: ClusterId,
     pub totals: Box<dyn Fn() -> Totals + Send + Sync>,
 }
 
-/// Over all lanes, and over all links to peers.
+/// Counters summed over all lanes and peer links.
 #[derive(Default)]
 pub struct Totals {
     pub writes_pending: u64,
@@ -154,7 +154,7 @@ pub struct Totals {
     pub peer_links_lost: u64,
 }
 
-/// What the admin door answers.
+/// A response of the admin door.
 #[derive(Default)]
 pub struct Page {
     /// MIME type.
@@ -163,8 +163,8 @@ pub struct Page {
 }
 
 pub struct Worker {
-    /// Of its thread.
+    /// The name of the worker's thread.
     pub name: &'static str,
-    /// Waits for something to do and does it; returns the lane that is to be woken.
+    /// Waits for a job, runs it, and returns the lane to wake.
     pub work: Box<dyn FnMut() -> u8 + Send>,
 }

@@ -1,4 +1,4 @@
-//! How this node stands in its cluster: one view for all doors, made by the order stage.
+//! The node's view of its cluster. The order stage publishes it to all doors.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use quorate_base::{ClusterId, Epoch, Nanos, NodeId};
 use quorate_observe::Counter;
 use quorate_realms::Member;
 
-/// Told to every edge whenever any of it changes.
+/// Sent to every edge whenever a field changes.
 #[derive(Clone, Debug, Default)]
 pub struct Standing {
     pub cluster: ClusterId,
     pub me: NodeId,
-    /// `None`: an election is under way, or this node hears nobody.
+    /// `None` during an election, or if this node has no contact with a leader.
     pub leader: Option<NodeId>,
     pub epoch: Epoch,
     /// The feature level in force.
@@ -20,17 +20,17 @@ pub struct Standing {
     pub pulse: Arc<Pulse>,
 }
 
-/// What changes all the time, so that nobody is told.
+/// Values that change too often to be sent, and are shared instead.
 #[derive(Debug, Default)]
 pub struct Pulse {
-    /// When this node last heard from a leader.
+    /// When this node last received a message from a leader.
     pub heard: Counter,
-    /// Leader only: members that hear from it.
+    /// On the leader: the number of members that are in contact with it.
     pub followers: Counter,
 }
 
 impl Standing {
-    /// So old may be what this node has applied.
+    /// The time since the last contact with a leader, which indicates how stale this node's state may be.
     pub fn silence(&self, now: Nanos) -> Nanos {
         if self.leader == Some(self.me) { Nanos(0) } else { now.since(Nanos(self.pulse.heard.read())) }
     }

@@ -1,7 +1,7 @@
 //! The exactly-once session that a connection's writes belong to.
 //!
-//! A client may be gone before its session is there. So the outcome of the command that opens one goes to the door, which ends
-//! the session if its client has disconnected.
+//! A client may disconnect while its session is being opened. The outcome of the opening command therefore goes to the door,
+//! which closes the session in that case.
 
 use quorate_base::{ConnId, Nanos};
 use quorate_door::{Crowd, Cx, Outcome, Write};
@@ -27,8 +27,8 @@ pub struct Opening {
 }
 
 impl Session {
-    /// Writes belong to this exactly-once session from now on; 0: to none. Whether it lives, the log tells with the first of
-    /// them. As long as the connection stands it is kept alive: the client need not send anything for that.
+    /// Attaches the connection to this exactly-once session, or to none if `client` is 0. The first write reveals whether the
+    /// session still exists. The door keeps the session alive while the connection is open, without heartbeats from the client.
     pub(super) fn join(&mut self, door: &Native, cx: &mut Cx<'_>, client: u64, ttl_ms: u32) {
         door.sessions.leave(self.client, self.ttl, cx.now);
         door.sessions.join(client);
@@ -75,7 +75,7 @@ impl Session {
 }
 
 impl Native {
-    /// The oldest command that opens a session has an outcome.
+    /// Handles the outcome of the oldest pending command that opens a session.
     pub(super) fn on_opened(&mut self, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
         let Some(Opening { conn, request, from }) = self.opening.pop_front() else { return };
         let opened = opened(outcome);
@@ -96,7 +96,7 @@ impl Native {
     }
 }
 
-/// The session that there is now, and its time to live.
+/// The new session's id and TTL, if it was opened.
 fn opened(outcome: Outcome<'_>) -> Option<(u64, u32)> {
     let Outcome::Done { mut reply, .. } = outcome else { return None };
     let body = Reply::take(&mut reply).filter(|reply| reply.status == Status::Ok)?.body;
@@ -104,7 +104,7 @@ fn opened(outcome: Outcome<'_>) -> Option<(u64, u32)> {
     Some((u64::from_le_bytes(*id), Open::decode(open)?.ttl_ms))
 }
 
-/// Ends a session that no client asks to be ended.
+/// Closes a session on the door's own initiative.
 fn end(cx: &mut Cx<'_>, id: u64) {
     cx.write_for_door::<Session>(&core_write(core::CLOSE), ENDED, |out| {
         out.extend_from_slice(&id.to_le_bytes());

@@ -1,8 +1,8 @@
-//! The native door: length-prefixed frames over the `kv` realm, whose operations travel as the realm defines them.
+//! The native door: the `kv` realm's own operations in length-prefixed frames.
 //!
-//! A write's body is checked once, here, and then is the command's payload, byte for byte; an answer's body is
-//! what the realm wrote. The door adds nothing but the frame's head. What a client may put into the log is a
-//! `kv` write and the opening and closing of its own session: no other kind can be expressed.
+//! Start with [`Native`], the door of one edge lane, and [`Session`], the state of one connection. The door validates a write's
+//! body once and uses it as the command's payload. A response is the realm's reply behind a frame header. The only commands that
+//! a client can submit are `kv` writes and the opening and closing of its own session.
 
 mod exactly_once;
 mod server;
@@ -32,37 +32,37 @@ impl Numbered for Session {
     const DOOR: u32 = 0;
 }
 
-/// How long a connection may take to say hello.
+/// The time limit for a connection's `Hello` frame.
 const HANDSHAKE: Nanos = Nanos(5_000_000_000);
 
-/// Watches and leases of the gone that one turn forgets.
+/// The most watches and leases of closed connections that one turn removes.
 const LEAVING: usize = 500;
 
-/// What the native sessions of one edge lane share.
+/// The state that the native sessions of one edge lane share.
 #[derive(Debug, Default)]
 pub struct Native {
     addresses: Arc<Addresses>,
     per_address_max: u32,
     sessions: Arc<Sessions>,
-    /// Exactly-once sessions that one address may open at this node; 0: any number.
+    /// The most exactly-once sessions that one address may open at this node. 0 means no limit.
     sessions_max: u32,
-    /// Those that are being opened, in the order of the commands.
+    /// Sessions that are being opened, in the order of their commands.
     opening: VecDeque<Opening>,
     now: Nanos,
     watches: Watches,
     /// Which connections keep a lease alive.
     keepers: BTreeMap<(u64, ConnId), ()>,
-    /// Leases that connections kept alive which are gone: there may be thousands.
+    /// Entries of closed connections to remove from `keepers`. There may be thousands, so this happens gradually.
     left: Vec<(ConnId, Vec<u64>)>,
 }
 
 impl Native {
-    /// `addresses` are shared by all lanes of the node; each may have so many connections, 0 for any number.
+    /// All lanes of the node share `addresses`. `per_address_max` limits the connections per address, unless it is 0.
     pub fn new(addresses: Arc<Addresses>, per_address_max: u32) -> Native {
         Native { addresses, per_address_max, ..Native::default() }
     }
 
-    /// `sessions` are shared by all lanes of the node; each address may open `most`, 0 for any number.
+    /// Limits each address to `most` sessions, unless that is 0. All lanes of the node share `sessions`.
     pub fn limit_sessions(self, sessions: Arc<Sessions>, most: u32) -> Native {
         Native { sessions, sessions_max: most, ..self }
     }
@@ -114,7 +114,7 @@ impl Door for Native {
         session.on_alarm(self, cx);
     }
 
-    fn on_serving(&mut self, _session: &mut Session, _cx: &mut Cx<'_>) {} // Nothing is answered on trust here.
+    fn on_serving(&mut self, _session: &mut Session, _cx: &mut Cx<'_>) {} // No response depends on it.
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {
         self.addresses.go(session.from);
@@ -167,7 +167,7 @@ impl Door for Native {
 
     fn on_gone(&mut self, realm: RealmId, id: u64, crowd: &mut impl Crowd<Session>) {
         if realm != RealmId::Kv {
-            return; // A session of ours that is gone is refused at its next write.
+            return; // A client learns of its session's end at its next write.
         }
         let all =
             (id, ConnId { slot: 0, generation: 0 })..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });

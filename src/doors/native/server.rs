@@ -1,4 +1,4 @@
-//! The native door of a whole node: its keys, and what its lanes share.
+//! The native door's configuration and the state that its lanes share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,28 +13,27 @@ use super::sessions::Sessions;
 use super::{LISTENER, Native};
 
 keys! {
-    /// What an operator says to the native door.
+    /// The native door's flags and configuration keys.
     pub struct Args {
-        /// Where the native door listens [default: 127.0.0.1:7411]
+        /// Address to listen on for native clients [default: 127.0.0.1:7411]
         pub native: SocketAddr,
-        /// Connections to the native door from one address, 0 for any number [default: 1000, or any number if it
-        /// listens on loopback]
+        /// Maximum native connections from one address, 0 for no limit [default: 1000, or no limit when listening on loopback]
         pub native_per_address: u32,
-        /// Exactly-once sessions that one address may have opened at this node, 0 for any number. Beyond that a new one ends the one
-        /// that no connection of this node has used for longest [default: 10000]
+        /// Maximum exactly-once sessions that one address may open at this node, 0 for no limit. At the limit, a new session
+        /// replaces the one that has been unused for longest [default: 10000]
         pub native_sessions_per_address: u32,
     }
 }
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Connections from one address; 0: any number.
+    /// The most connections from one address. 0 means no limit.
     pub per_address_max: u32,
-    /// Exactly-once sessions that one address may have opened; 0: any number.
+    /// The most exactly-once sessions per address. 0 means no limit.
     pub sessions_max: u32,
 }
 
-/// A tenth of what a cluster has room for.
+/// The default limit per address: a tenth of the cluster's capacity.
 const SESSIONS: u32 = core::SESSIONS_MAX as u32 / 10;
 
 pub struct Server {

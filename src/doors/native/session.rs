@@ -17,7 +17,7 @@ use rkyv::rancor::Failure;
 use crate::Native;
 use crate::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
 
-/// Small: there are many idle ones.
+/// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
 pub struct Session {
     pub(super) from: IpAddr,
@@ -25,23 +25,23 @@ pub struct Session {
     /// The exactly-once session that writes belong to; 0 for none.
     pub(super) client: u64,
     pub(super) ttl: Nanos,
-    /// What the client has seen on other connections, until this node's state is known to be no older.
+    /// The highest revision that the client saw on earlier connections. Reset to 0 once this node has reached it.
     seen: u64,
-    /// By request number.
+    /// The connection's watches, numbered by the request that opened them.
     pub(super) watching: Watching,
-    /// Those that this connection keeps alive.
+    /// The leases that this connection keeps alive.
     pub(super) leases: Vec<u64>,
-    /// Requests for more than one key that are not answered.
+    /// Pending reads of more than one key.
     lists: Vec<u64>,
 }
 
-/// Leases that one connection keeps alive.
+/// The most leases that are tracked for one connection.
 const LEASES_MAX: usize = 10_000;
 
-/// What an answer is for: the bit of a token above the request's number. The next one is `watch::OURS`.
+/// Bit 62 of a token, above the request number. Bit 63 is `watch::OURS`.
 mod purpose {
     pub const REPLY: u64 = 0;
-    /// From local state, which may be older than what the client has seen.
+    /// A local read whose revision must be checked against `Session::seen`.
     pub const LOCAL: u64 = 1;
 }
 
@@ -49,7 +49,7 @@ fn token(purpose: u64, request: u64) -> u64 {
     purpose << 62 | request
 }
 
-/// Its address has as many connections as it may have.
+/// Rejects a connection whose address has reached the connection limit.
 pub(super) fn turn_away(cx: &mut Cx<'_>) {
     say_error(cx, 0, &Fault::TooManyConnections.into());
     cx.hang_up("too many connections from this address");
@@ -103,7 +103,7 @@ impl Session {
         Taken { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// Its client has enough to read, or will have soon.
+    /// Whether to stop reading requests because of unsent output or pending lists.
     fn has_enough(&self, cx: &mut Cx<'_>) -> bool {
         let is_unread = cx.out_len() > UNREAD_MAX;
         if is_unread {
@@ -242,8 +242,8 @@ impl Session {
         Ok(())
     }
 
-    /// The touch runs ahead of the read on the way to the leader, so a lease that is found was there when its
-    /// holder was heard from.
+    /// The touch reaches the leader before the read does. If the read finds the lease, the lease therefore existed when the touch
+    /// arrived.
     fn on_keep_alive(
         &mut self,
         door: &mut Native,
@@ -359,7 +359,7 @@ fn say_ended(cx: &mut Cx<'_>, request: u64, code: u16, revision: u64) {
     });
 }
 
-/// Why a frame was not taken: by the door's own rules, or by the realm's.
+/// Why the door or the realm rejected a frame.
 pub(super) enum Refusal {
     Door(Fault),
     Realm(Status),
@@ -384,6 +384,6 @@ fn say_error(cx: &mut Cx<'_>, request: u64, refusal: &Refusal) {
     };
     wire::put_frame_with(cx.out(), Say::Error as u8, request, |out| {
         out.extend_from_slice(&code.to_le_bytes());
-        let _ = write!(out, "{text}"); // Into memory: it cannot fail.
+        let _ = write!(out, "{text}"); // Writing to a `Vec` cannot fail.
     });
 }

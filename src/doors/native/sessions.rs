@@ -1,8 +1,8 @@
 //! The exactly-once sessions that each address has opened at this node.
 //!
-//! A cluster has room for a fixed number of sessions. So that one client cannot take them all, an address has a limit. At the
-//! limit a new session takes the place of the one that no connection of this node has used for longest: the door ends
-//! it by the same command as its client would.
+//! A cluster holds a fixed number of sessions. Each address has a limit, so that one client cannot take them all. At the limit, a
+//! new session replaces the one that has been unused on this node for longest. The door closes that session with the same command
+//! that its client would send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use std::sync::Mutex;
 
 use quorate_base::Nanos;
 
-/// Sessions whose time has run out that one new session forgets: more than it adds.
+/// The most expired sessions that one `open` removes. More than one, so that the table shrinks.
 const FORGOTTEN: usize = 4;
 
 /// Shared by all lanes of a node.
@@ -21,35 +21,35 @@ pub struct Sessions(Mutex<Held>);
 struct Held {
     sessions: BTreeMap<u64, Session>,
     addresses: BTreeMap<IpAddr, Address>,
-    /// Unused sessions by the time at which they run out.
+    /// Unused sessions, by expiry time.
     ending: BTreeSet<(Nanos, u64)>,
 }
 
 #[derive(Debug)]
 struct Session {
-    /// Which address has opened it.
+    /// The address that opened the session.
     by: IpAddr,
-    /// Connections of this node that use it.
+    /// The number of this node's connections that use the session.
     connections: u32,
-    /// Since when there are none, and when its time runs out.
+    /// When the session became unused, and when it expires.
     unused: (Nanos, Nanos),
 }
 
 #[derive(Debug, Default)]
 struct Address {
-    /// Sessions, and those that are being opened.
+    /// The number of sessions, including those that are being opened.
     count: u32,
-    /// Its unused sessions, the one that was used last at the end.
+    /// The unused sessions, least recently used first.
     unused: BTreeSet<(Nanos, u64)>,
 }
 
-/// What a new session takes.
+/// Whether an address has room for a new session.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Room {
     Free,
-    /// The place of this session, which must be ended.
+    /// There is room once the caller closes this session.
     Of(u64),
-    /// The address has as many sessions as it may, and uses them all.
+    /// The address is at its limit, and all its sessions are in use.
     None,
 }
 
@@ -58,8 +58,8 @@ impl Sessions {
         f(&mut self.0.lock().expect("nobody panics while counting"))
     }
 
-    /// An address is about to open a session; `most`: how many it may have, 0 for any number. Unless there is no room,
-    /// `opened` or `failed` follows.
+    /// Reserves a session for an address with the limit `most` (0 for none). Unless the result is `Room::None`, the caller must
+    /// later call `opened` or `failed`.
     pub fn open(&self, by: IpAddr, most: u32, now: Nanos) -> Room {
         self.held(|held| {
             for _ in 0..FORGOTTEN {
@@ -81,7 +81,7 @@ impl Sessions {
         })
     }
 
-    /// The session is there; no connection uses it yet.
+    /// Records a new session, which no connection uses yet.
     pub fn opened(&self, by: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
         self.held(|held| {
             let by = by.to_canonical();
@@ -94,7 +94,7 @@ impl Sessions {
         self.held(|held| held.leave(by.to_canonical()));
     }
 
-    /// A connection uses this session from now on.
+    /// Records that a connection starts using this session.
     pub fn join(&self, id: u64) {
         self.held(|held| {
             held.wake(id);
@@ -102,7 +102,7 @@ impl Sessions {
         });
     }
 
-    /// A connection uses it no more.
+    /// Records that a connection stops using this session.
     pub fn leave(&self, id: u64, ttl: Nanos, now: Nanos) {
         self.held(|held| {
             let Some(session) = held.sessions.get_mut(&id) else { return };
@@ -114,21 +114,21 @@ impl Sessions {
         });
     }
 
-    /// Its client has ended it.
+    /// Removes a closed session.
     pub fn closed(&self, id: u64) {
         self.held(|held| held.forget(id));
     }
 }
 
 impl Held {
-    /// Puts a session among the unused ones.
+    /// Adds a session to the sets of unused sessions.
     fn rest(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.ending.insert((session.unused.1, id));
         self.addresses.entry(session.by).or_default().unused.insert((session.unused.0, id));
     }
 
-    /// Takes it out there, if it is one.
+    /// Removes a session from the sets of unused sessions.
     fn wake(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.ending.remove(&(session.unused.1, id));
@@ -144,7 +144,7 @@ impl Held {
         }
     }
 
-    /// The address has one session less.
+    /// Decrements the address's session count.
     fn leave(&mut self, by: IpAddr) {
         if let Some(address) = self.addresses.get_mut(&by) {
             address.count = address.count.saturating_sub(1);
@@ -179,7 +179,7 @@ mod tests {
         sessions.leave(2, TTL, Nanos(5));
         sessions.leave(1, TTL, Nanos(6));
         sessions.leave(3, TTL, Nanos(7));
-        sessions.join(2); // Its client is back.
+        sessions.join(2); // The client reconnects.
         assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::Of(1));
         assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::Of(3));
         assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::None, "two are being opened");

@@ -1,4 +1,4 @@
-//! An edge, the realms, and in place of a log a queue that the test lets run.
+//! A test world with an edge and the realms. A queue, which the test advances, replaces the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -22,14 +22,14 @@ use quorate_state::{Command, Envelope, RealmId};
 /// Exactly-once sessions that one address may have.
 pub const SESSIONS_MAX: u32 = 100;
 
-/// What the edge asked of the network.
+/// Records the edge's network calls.
 #[derive(Default)]
 pub struct Wires {
     pub sending: BTreeMap<ConnId, Vec<u8>>,
     pub closed: Vec<ConnId>,
-    /// Nothing goes out to these.
+    /// Sends to these connections do not complete.
     pub stuck: Vec<ConnId>,
-    /// By which listener, to whom, what.
+    /// Sent datagrams, as (listener, destination, bytes).
     pub datagrams: Vec<(Listener, SocketAddr, Vec<u8>)>,
 }
 
@@ -53,14 +53,14 @@ impl Net for Wires {
 pub struct World {
     pub edge: Edge,
     pub machine: Machine,
-    /// Whose thread is the test.
+    /// The test runs this worker's jobs on its own thread.
     pub passwords: Arc<Passwords>,
-    /// What the etcd door counts.
+    /// The etcd door's counters.
     pub etcd: Arc<metrics::Counts>,
     pub net: Wires,
     pub now: Nanos,
     pub index: u64,
-    /// Commands in the log and not applied, one line of text for each that was logged since last asked.
+    /// Commands that are not applied yet. `logged` describes each logged command in one line.
     pub log: VecDeque<Intake>,
     pub logged: Vec<String>,
     order: Rx<EdgeIn>,
@@ -69,7 +69,7 @@ pub struct World {
     from_apply: Tx<EdgeOut>,
     waiting_reads: VecDeque<Reads>,
     pub touched: Vec<(u8, u64)>,
-    /// Where whoever connects comes from.
+    /// The source address of new connections.
     pub from: SocketAddr,
     /// Parcels of reads that waited for a quorum check.
     pub checked: usize,
@@ -146,7 +146,7 @@ impl World {
         self.connect_as(slot, at, None)
     }
 
-    /// `subject`: of the client's certificate.
+    /// `subject` is the subject of the client's certificate.
     pub fn connect_as(&mut self, slot: u32, at: Listener, subject: Option<&str>) -> ConnId {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
@@ -164,7 +164,7 @@ impl World {
         self.edge.on_net(self.now, NetEvent::Datagrams { at, all }, &mut self.net);
     }
 
-    /// Bytes as a network may cut them, with a rest now and then.
+    /// Delivers bytes in random pieces, and sometimes lets the world settle in between.
     pub fn feed(&mut self, conn: ConnId, mut stream: &[u8], rng: &mut Rng) {
         while !stream.is_empty() && !self.net.closed.contains(&conn) {
             let (piece, tail) = stream.split_at(rng.between(1, stream.len() as u64) as usize);
@@ -182,7 +182,7 @@ impl World {
         self.net.sending.remove(&conn);
     }
 
-    /// A turn of the edge; what was sent arrives.
+    /// Runs one turn of the edge and completes its sends.
     pub fn turn(&mut self) -> bool {
         let turn = self.edge.turn(self.now, &mut self.net);
         let free = |conn: &ConnId| !self.net.stuck.contains(conn);
@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    /// The log moves on by one parcel, and every read that waits is answered. False: there was nothing.
+    /// Applies one parcel of commands and answers all pending reads. Returns false if there was nothing to do.
     pub fn apply(&mut self) -> bool {
         let mut moved = false;
         if let Some(intake) = self.log.pop_front() {
@@ -273,7 +273,7 @@ impl World {
         self.from_apply.send(EdgeOut::Outcomes(outcomes));
     }
 
-    /// The state is replaced by one in which this write has happened too, elsewhere.
+    /// Simulates the installation of a snapshot that also contains this write.
     pub fn jump(&mut self, write: &[u8]) {
         self.index += 1;
         let stamp = Stamp { index: Index(self.index), wall_ms: 0, ticks: self.now, ..Stamp::default() };
@@ -288,7 +288,7 @@ impl World {
         self.from_order.send(news);
     }
 
-    /// Until nothing moves any more.
+    /// Runs the edge and the log until both are idle.
     pub fn settle(&mut self) {
         for _ in 0..10_000 {
             let turned = self.turn();

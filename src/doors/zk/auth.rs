@@ -1,20 +1,20 @@
-//! Auth packets: what a client shows, and which id that makes.
+//! Converts the credentials in auth packets to ids.
 
 use quorate_realms::tree::acl::{OwnIds, Scheme};
 
-/// What became of an auth packet.
+/// The result of an auth packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Login {
     Taken,
-    /// May do everything from now on.
+    /// The client is now the superuser.
     Super,
-    /// The super user's name with another password: taken, as any name is, and good for nothing.
+    /// The superuser's name with a wrong password. It is accepted like any digest, but grants no special permissions.
     WrongSuper,
     /// The connection ends.
     Refused,
 }
 
-/// Takes an auth packet's scheme and bytes.
+/// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`.
 pub fn take(
     scheme: &[u8],
     shown: &[u8],
@@ -41,13 +41,13 @@ pub fn take(
     if done { login } else { Login::Refused }
 }
 
-/// `user:password` becomes `user:base64(SHA-1 of it all)`.
+/// Converts `user:password` to `user:base64(SHA-1(user:password))`.
 pub fn digest(shown: &[u8]) -> Vec<u8> {
     let user = shown.split(|&b| b == b':').next().unwrap_or_default();
     [user, b":", &base64(&sha1(shown))].concat()
 }
 
-/// Takes the same time wherever they differ.
+/// Compares in constant time.
 pub fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }

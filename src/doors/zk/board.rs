@@ -1,5 +1,4 @@
-//! What the four-letter words, the admin pages and the metrics show: counters that each lane keeps for itself, and
-//! what is counted over all lanes.
+//! The statistics for the four-letter words, admin pages and metrics, per lane and for the whole node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -12,7 +11,7 @@ use super::conn_stats::{ConnStats, Count};
 use super::lists::{Dump, Lists};
 use super::locals::Register;
 
-/// What this node is at the moment.
+/// The node's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mode {
@@ -46,15 +45,15 @@ pub struct Lane {
     pub events: Count,
     pub watches: Count,
     pub auth_failed: Count,
-    /// Of answered requests: how many, their sum, the longest; microseconds.
+    /// The number of answered requests, and their total and maximum latency in microseconds.
     pub answered: Count,
     pub latency_us: Count,
     pub latency_us_max: Count,
-    /// Watches of the data table: how many, of how many connections, on how many paths.
+    /// The number of data watches, of connections with watches, and of watched paths.
     pub data_watches: Count,
     pub watching: Count,
     pub watched_paths: Count,
-    /// Connections by their ids. Locked when one comes or goes, and by who lists them.
+    /// The lane's connections. Locked only to add, remove or list them.
     conns: Mutex<BTreeMap<ConnId, Arc<ConnStats>>>,
 }
 
@@ -76,27 +75,27 @@ impl Lane {
     }
 }
 
-/// What the state holds, as of the last command.
+/// The size of the tree after the last command.
 #[derive(Debug, Default)]
 pub struct Facts {
     pub zxid: Count,
-    /// Without the root's second name, which the reference counts too.
+    /// The number of znodes. ZooKeeper reports one more, because it counts the root twice.
     pub nodes: Count,
     pub ephemerals: Count,
     pub bytes: Count,
     pub sessions: Count,
 }
 
-/// How this node stands to the others.
+/// The node's view of the ensemble.
 #[derive(Debug, Default)]
 pub struct Standing {
-    /// Voters; 0 or 1 where there is no ensemble.
+    /// The number of voters. 0 or 1 on a standalone node.
     pub voters: Count,
-    /// 0 without one.
+    /// The leader's id, or 0.
     pub leader: Count,
-    /// Leader only: members that hear from it.
+    /// On the leader: the number of members that are in contact with it.
     pub followers: Count,
-    /// Leader only: since when, by the stages' clock.
+    /// On the leader: when it took over, on the stages' clock.
     pub leading_since_ms: Count,
 }
 
@@ -109,7 +108,7 @@ pub struct Board {
     pub lists: Lists,
     pub standing: Standing,
     pub locals: Register,
-    /// When the node began, by the stages' clock, and what that clock lacks to be the wall's.
+    /// When the node started, on the stages' clock. Adding `wall_ms` converts that clock to wall time.
     pub started_ms: Count,
     pub wall_ms: Count,
 }
@@ -137,14 +136,14 @@ impl Board {
         self.lanes.iter().flat_map(held).collect()
     }
 
-    /// Of answered requests, in milliseconds: mean and longest.
+    /// The mean and maximum request latency in milliseconds.
     pub fn latency_ms(&self) -> (f64, u64) {
         let answered = self.sum(|lane| &lane.answered).max(1) as f64;
         let mean = self.sum(|lane| &lane.latency_us) as f64 / answered / 1000.0;
         (mean, (self.max(|lane| &lane.latency_us_max) + 500) / 1000)
     }
 
-    /// What the loop with the state shows after each turn.
+    /// Updates the board after each turn of the apply stage's loop.
     pub fn see(&self, seen: &Seen<'_>) {
         let standing = seen.standing;
         // A cluster of one has no ensemble to show.
@@ -205,12 +204,12 @@ impl Board {
         self.lanes.iter().map(|lane| count(lane).get()).max().unwrap_or(0)
     }
 
-    /// What `crst` does.
+    /// Implements `crst`.
     pub fn reset_conns(&self) {
         self.conns().iter().for_each(|conn| conn.reset());
     }
 
-    /// What `srst` does.
+    /// Implements `srst`.
     pub fn reset(&self) {
         for lane in &self.lanes {
             for count in [&lane.received, &lane.sent, &lane.answered, &lane.latency_us, &lane.latency_us_max]

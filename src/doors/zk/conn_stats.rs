@@ -1,4 +1,4 @@
-//! What one connection has done, for those who list connections. Written by its lane, read by anybody.
+//! Per-connection statistics for `cons` and `stat`.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_realms::tree::ops::op;
 
-/// Written by one lane, read by anybody.
+/// A counter that one lane writes and any thread may read.
 #[derive(Debug, Default)]
 pub struct Count(AtomicU64);
 
@@ -37,14 +37,13 @@ pub struct ConnStats {
     pub timeout_ms: Count,
     pub received: Count,
     pub sent: Count,
-    /// Of the last answered request: its operation, number, the state that its reply showed, when it left (by the
-    /// stages' clock) and how long it took.
+    /// The last answered request: its opcode, xid, zxid, response time on the stages' clock, and latency.
     last_code: Count,
     last_xid: Count,
     last_zxid: Count,
     last_ms: Count,
     last_us: Count,
-    /// When it was made, by the stages' clock.
+    /// When the connection was accepted, on the stages' clock.
     since_ms: u64,
     answered: Count,
     latency_us: Count,
@@ -106,7 +105,7 @@ impl ConnStats {
         self.latency_us_min.set(self.latency_us_min.get().min(request.us));
     }
 
-    /// What `crst` does.
+    /// Implements `crst`.
     pub fn reset(&self) {
         for count in [&self.received, &self.sent, &self.answered, &self.latency_us, &self.latency_us_max] {
             count.set(0);
@@ -119,7 +118,7 @@ impl ConnStats {
         self.last_us.set(0);
     }
 
-    /// Requests that have no reply yet; a word is none.
+    /// The number of unanswered requests. Four-letter words do not count.
     pub fn outstanding(&self) -> u64 {
         match self.session.get() {
             0 => 0,
@@ -134,7 +133,8 @@ impl ConnStats {
         (least / 1000, mean / 1000, self.latency_us_max.get() / 1000)
     }
 
-    /// Its line in `stat`, or with `all` in `cons`. `wall_ms` makes the stages' clock the wall's.
+    /// Writes the connection's line for `stat` or, with `all`, for `cons`. `wall_ms` is the offset from the stages' clock to wall
+    /// time.
     pub fn line(&self, all: bool, wall_ms: u64, text: &mut String) {
         let open = self.session.get() != 0;
         let _ = write!(
@@ -164,7 +164,7 @@ impl ConnStats {
         text.push_str(")\n");
     }
 
-    /// The same for the admin pages.
+    /// Like `line`, as JSON for the admin pages.
     pub fn json(&self, all: bool, wall_ms: u64) -> serde_json::Value {
         let mut value = serde_json::json!({
             "remote_socket_address": self.from.to_string(),
@@ -197,10 +197,10 @@ impl ConnStats {
     }
 }
 
-/// No operation's code.
+/// The value of `last_code` before the first request.
 const NOTHING: i64 = i64::MIN;
 
-/// An operation as the reference abbreviates it.
+/// ZooKeeper's abbreviation of an operation.
 fn name_of(code: i64) -> &'static str {
     match code as i32 {
         _ if code == NOTHING => "NA",

@@ -1,4 +1,4 @@
-//! From the first frame to an open session: a new one, or one that comes back from elsewhere.
+//! The handshake, which opens a new session or resumes an existing one.
 
 use quorate_door::{Cx, Write};
 use quorate_realms::tree::LEVEL;
@@ -46,7 +46,7 @@ impl Session {
             door.refuse(self, cx.now, "session", b"", "a wrong session password");
             return self.refuse(cx, "a wrong session password");
         }
-        // The old connection of this session, if it is here, must not see what is asked from now on.
+        // Close the session's previous connection on this lane, so that it sees no results of later requests.
         if let Some(old) = door.conns.insert(connect.session, cx.conn)
             && old != cx.conn
         {
@@ -64,7 +64,7 @@ impl Session {
         });
     }
 
-    /// Tells the client that its session is gone.
+    /// Responds that the session has expired, and closes the connection.
     fn refuse(&mut self, cx: &mut Cx<'_>, why: &'static str) {
         wire::write_connected(cx.out(), 0, 0, &[0; 16], self.wants_flag);
         self.phase = Phase::Leaving;
@@ -86,7 +86,7 @@ impl Session {
         self.stats().open(self.id, self.timeout_ms);
         self.stats().sent.add(1);
         if self.last_zxid > zxid as i64 {
-            // It has seen what this cluster has never done: another one's client, or older state than it knows.
+            // The client has seen a zxid that this cluster has not reached. It belongs to another cluster, or the state is older.
             return cx.hang_up("the client is ahead of this cluster");
         }
         wire::write_connected(cx.out(), self.timeout_ms, self.id, &wire::password(self.id), self.wants_flag);

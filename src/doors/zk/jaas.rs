@@ -1,4 +1,4 @@
-//! The file in which a ZooKeeper server's users stand: Java's configuration of logins.
+//! Parses the JAAS file (Java's login configuration) that lists a ZooKeeper server's users.
 //!
 //! ```text
 //! Server {

@@ -1,10 +1,13 @@
-//! The ZooKeeper door: what unmodified ZooKeeper clients speak, over the tree realm.
+//! The ZooKeeper door, which serves unmodified ZooKeeper clients from the tree realm.
 //!
-//! `wire` is the bytes, `handshake` how a connection gets its session, `locals` those that only this server knows, `login` whom
-//! it speaks for (`auth`, and `sasl`, whose users stand in a `jaas` file), `session` its requests in their order by their
-//! `sort`, `reconfig` those that change members, `watches` who is to be told of what, `tables` what requests do to them,
-//! `words` the four-letter commands, `pages` the same for the admin door, `refusals` what the audit has of it, `board`,
-//! `conn_stats` and `lists` what they show. A session of the protocol outlives connections: it lives in the realm, and a connection only speaks for it.
+//! Start with [`Zk`], the door of one edge lane, and [`Session`], the state of one connection. A ZooKeeper session outlives its
+//! connections: it is stored in the realm, and each connection only attaches to it.
+//!
+//! - `wire` encodes frames. `handshake` and `locals` open sessions.
+//! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `refusals` writes the audit log.
+//! - `sort` classifies requests, and `session` keeps them in order. `long` and `reconfig` handle those that take several steps.
+//! - `watches` stores the watches, and `tables` handles the requests that add and remove them.
+//! - `words` and `pages` serve the four-letter words and admin pages from `board`, `conn_stats` and `lists`.
 
 pub mod auth;
 mod board;
@@ -59,36 +62,36 @@ impl Numbered for Session {
     const DOOR: u32 = 1;
 }
 
-/// Paths of the gone that one turn forgets.
+/// The most watched paths of closed connections that one turn removes.
 const LEAVING: usize = 500;
 
-/// What an operator may set; the same for all lanes of a node.
+/// The door's configuration, shared by all lanes of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Bounds of what a client may ask for as its session's timeout.
+    /// The minimum and maximum session timeout.
     pub timeout_ms: (i32, i32),
-    /// Bytes of a frame's body at most (`jute.maxbuffer`).
+    /// The maximum size of a frame's body (`jute.maxbuffer`).
     pub frame_max: u32,
-    /// Connections from one address; 0 for any number.
+    /// The most connections from one address. 0 means no limit.
     pub per_address_max: u32,
     /// Four-letter words that are answered; the others are known but refused.
     pub words: Vec<String>,
-    /// `user:hash` of who may do everything.
+    /// The superuser's digest id, as `user:hash`.
     pub super_digest: Option<String>,
-    /// File of those who may log in by SASL.
+    /// The JAAS file with the SASL users.
     pub users: Option<PathBuf>,
-    /// Who of them may do everything.
+    /// The SASL user who is a superuser.
     pub sasl_super: Option<String>,
-    /// Clients are served once they have shown an id of one of these; none: at once.
+    /// Clients must authenticate with one of these schemes before they are served. If empty, authentication is optional.
     pub demanded: Vec<Scheme>,
     /// Clients may change the members.
     pub reconfig: bool,
     pub locals: Locals,
     /// Shown by `conf`, in order.
     pub shown: Vec<(String, String)>,
-    /// Where this node takes clients, if others of an ensemble are to tell theirs.
+    /// The client address that this node publishes in `/zookeeper/config`.
     pub announced: Option<String>,
-    /// What the operator wants of the realm's settings; all replicas follow the last to say.
+    /// The realm settings that this node writes to the log at startup. The last write applies to all replicas.
     pub settings: Option<Settings>,
 }
 
@@ -112,40 +115,40 @@ impl Default for Config {
     }
 }
 
-/// What the ZooKeeper sessions of one edge lane share.
+/// The state that the ZooKeeper sessions of one edge lane share.
 pub struct Zk {
     origin: Origin,
     config: Arc<Config>,
     board: Arc<Board>,
-    /// `None`: nobody logs in by SASL.
+    /// `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// The connection that speaks for a session here.
+    /// Each session's current connection on this lane.
     conns: ById<ConnId>,
-    /// The session that each connection speaks for; 0 until it is open.
+    /// Each connection's session id, or 0 until its handshake is complete.
     spoken: BTreeMap<ConnId, u64>,
-    /// The highest that this lane has seen applied.
+    /// The highest zxid that this lane has seen applied.
     zxid: u64,
-    /// The event under way, as all who are told receive it, and who is still to be told.
+    /// The encoded event that is being delivered. `told` lists the connections that have not received it yet.
     event: Vec<u8>,
     told: Vec<ConnId>,
     telling: bool,
-    /// Whose long reads are to be answered, one after the other: an answer may have megabytes.
+    /// Connections with pending long reads. These run one at a time, because a response can take megabytes.
     long: VecDeque<ConnId>,
-    /// Who waits for `/zookeeper/config` to show a change of members, and until when.
+    /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
     changing: Vec<(ConnId, Nanos)>,
-    /// Of the changes under way: where the next one stands, and whether only its parent's watchers are left.
+    /// Where an interrupted `on_changes` resumes. `above` means that only the watchers of that change's parent remain.
     at: usize,
     above: bool,
-    /// This boot of the node has said what it has to say.
+    /// `announce` has already run since the node started.
     announced: bool,
-    /// When a session last asked anything of it.
+    /// When the door last received bytes.
     now: Nanos,
     audit: Audit,
 }
 
 impl Zk {
-    /// `origin` is the lane's: sessions are owned by it.
+    /// `origin` identifies the lane, which the realm records as the owner of its sessions.
     pub fn new(origin: Origin, config: Arc<Config>, board: Arc<Board>) -> Zk {
         Zk {
             origin,
@@ -169,7 +172,7 @@ impl Zk {
         }
     }
 
-    /// From now on these may log in by SASL.
+    /// Sets the users who may log in with SASL.
     pub fn admit(&mut self, users: Option<Arc<sasl::Users>>) {
         self.users = users;
     }
@@ -183,7 +186,7 @@ impl Zk {
         self.board.lane(self.origin.lane())
     }
 
-    /// By the stages' clock.
+    /// The time on the stages' clock.
     fn now_ms(&self) -> u64 {
         self.now.0 / 1_000_000
     }
@@ -192,7 +195,7 @@ impl Zk {
         self.spoken.get(&conn).copied().unwrap_or(0)
     }
 
-    /// The tables of watches have changed.
+    /// Publishes the watch counts. Call this after the watch tables change.
     fn count_watches(&self) {
         let lane = self.lane();
         lane.watches.set(self.watches.len() as u64);
@@ -202,7 +205,7 @@ impl Zk {
         lane.watched_paths.set(paths as u64);
     }
 
-    /// A reply or change of the realm shows how far it is.
+    /// Records and returns the zxid at the start of a reply or change from the realm.
     fn saw(&mut self, reply: &[u8]) -> u64 {
         self.shows(reply.first_chunk::<8>().map_or(0, |head| u64::from_be_bytes(*head)))
     }
@@ -212,7 +215,8 @@ impl Zk {
         zxid
     }
 
-    /// Tells those who may read it and watch a change, or (`above`) its parent. False: the crowd has no time left.
+    /// Sends an event to the watchers of the changed znode or, with `above`, of its parent, if they may read it. Returns false if
+    /// the turn's budget ran out.
     fn tell(&mut self, crowd: &mut impl Crowd<Session>, zxid: u64, change: &Change<'_>, above: bool) -> bool {
         let (what, path, list) = match (*change, above) {
             (Change::Created { path, list, .. }, false) => (event::CREATED, path, list),
@@ -228,7 +232,7 @@ impl Zk {
             let kind = if above { Kind::Child } else { Kind::Data };
             self.watches.fire(kind, path, &mut self.told);
             if what == event::DELETED {
-                // Told in both tables, but once to each connection.
+                // A deletion fires data and child watches, but each connection gets one event.
                 self.watches.fire(Kind::Child, path, &mut self.told);
                 self.told.sort_unstable();
                 self.told.dedup();
@@ -243,7 +247,7 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, what, path);
             }
         }
-        // To look through a list takes longer than to copy it.
+        // Checking an ACL costs more per byte than copying.
         let work = if list == acl::OPEN { 0 } else { 8 * list.len() };
         while let Some(&conn) = self.told.last() {
             if !crowd.has_time(work) {
@@ -275,7 +279,7 @@ impl Door for Zk {
         ListenerSpec { name: "zk-tls", tls: Tls::Secrecy, http2: false, dev_port: None, datagrams: false },
     ];
 
-    /// The subject of a certificate is an id from the start.
+    /// The subject of a client certificate becomes an `x509` id without a login.
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, by: Option<&Identity>) -> Session {
         let max = self.config.per_address_max;
         if self.board.addresses.come(from.ip()) > max && max > 0 {
@@ -311,7 +315,7 @@ impl Door for Zk {
     }
 
     fn on_serving(&mut self, _: &mut Session, cx: &mut Cx<'_>) {
-        // As the reference does: clients look for a server that hears a leader, and keep their sessions.
+        // Disconnect as ZooKeeper does, so that clients move their sessions to a server that has a leader.
         if !cx.serving {
             cx.hang_up("no leader that a quorum follows");
         }
@@ -336,8 +340,8 @@ impl Door for Zk {
         Client { watches: self.watches.paths_of(conn), session: session.id() }
     }
 
-    /// Nobody can tell which events the watches of these connections have missed: their clients come back, and
-    /// learn it by setting them anew.
+    /// Closes all connections, because their watches may have missed events. Clients receive those events when they reconnect and
+    /// restore their watches.
     fn on_jump(&mut self, crowd: &mut impl Crowd<Session>) {
         for &conn in self.spoken.keys() {
             crowd.visit(conn, |_, cx| cx.hang_up("the state was replaced by a snapshot"));
@@ -382,7 +386,7 @@ impl Door for Zk {
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
         if std::mem::replace(&mut self.announced, true) {
-            return; // What was taken is sent again until it is applied.
+            return; // The pipeline retries accepted writes until they are applied.
         }
         let write =
             |kind| Write { realm: RealmId::Tree, kind, feature: 0, principal: 0, session: 0, request: 0 };
@@ -394,7 +398,7 @@ impl Door for Zk {
         }
     }
 
-    /// Makes the list of watches if somebody asks for it, and counts refusals up for the log.
+    /// Logs the counts of repeated denials, and builds the list of watches if an admin page has requested it.
     fn on_turn(&mut self, now: Nanos) {
         self.audit.due(now);
         let lists = &self.board.lists;
@@ -441,7 +445,7 @@ impl Door for Zk {
     }
 }
 
-/// Nobody hears of a session for longer than its timeout: its connection is dead, whatever the network says.
+/// How long a connection may be silent before it counts as dead: the session's timeout.
 fn silence(timeout_ms: i32) -> Nanos {
     Nanos::from_millis(timeout_ms.max(1) as u64)
 }

@@ -1,4 +1,4 @@
-//! Lists that are too long to be kept up to date for the admin pages: whoever has one makes it when somebody asks.
+//! Lists for the admin pages that are too long to keep up to date. The thread that owns the data builds them on request.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Paths by session.
 pub type Paths = Vec<(u64, Vec<String>)>;
 
-/// What the state has to tell: sessions by when they end, by the cluster's clock in milliseconds, and their ephemerals.
+/// The sessions with their expiry times, in milliseconds of cluster time, and their ephemeral znodes.
 #[derive(Debug, Default)]
 pub struct Dump {
     pub ends: Vec<(u64, u64)>,
     pub ephemerals: Paths,
 }
 
-/// A place for one list, and which question it answers.
+/// Holds one list and the number of the request that it answers.
 #[derive(Debug, Default)]
 pub struct Slot<T> {
     answers: AtomicU64,
@@ -21,7 +21,7 @@ pub struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    /// Costs two loads unless somebody has asked anew.
+    /// Builds the list if there is a new request. Otherwise the check costs two atomic loads.
     pub fn fill(&self, asked: u64, make: impl FnOnce() -> T) {
         if self.answers.load(Ordering::Relaxed) != asked {
             *self.list.lock().expect("nobody panics while listing") = Some(make());
@@ -43,7 +43,7 @@ impl<T> Slot<T> {
 pub struct Lists {
     asked: AtomicU64,
     pub dump: Slot<Dump>,
-    /// By lane: watches of the data table, as the reference lists them.
+    /// Each lane's data watches. ZooKeeper lists no child watches either.
     pub watches: Vec<Slot<Paths>>,
 }
 
@@ -52,7 +52,7 @@ impl Lists {
         Lists { watches: (0..lanes).map(|_| Slot::default()).collect(), ..Lists::default() }
     }
 
-    /// Asks for all of them; returns the question's number.
+    /// Requests all lists and returns the request's number.
     pub fn ask(&self) -> u64 {
         self.asked.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -61,12 +61,12 @@ impl Lists {
         self.asked.load(Ordering::Relaxed)
     }
 
-    /// Everybody has answered.
+    /// Whether all lists for this request are ready.
     pub fn are_there(&self, asked: u64) -> bool {
         self.dump.answers(asked) && self.watches.iter().all(|slot| slot.answers(asked))
     }
 
-    /// Each list is given out once.
+    /// Takes the dump. Each list can be taken only once.
     pub fn take_dump(&self) -> Option<Dump> {
         self.dump.take()
     }

@@ -1,6 +1,6 @@
-//! Local sessions: a server keeps them for itself, and they cost the log nothing until they make an ephemeral node.
+//! Local sessions exist on one server only. They are not written to the log unless they create an ephemeral znode.
 //!
-//! Its client may lose the connection and come back to the same server, but not to another one.
+//! The client of a local session can reconnect to the same server, but not to another one.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,12 +17,12 @@ use quorate_state::RealmId;
 use super::Zk;
 use super::session::Session;
 
-/// Who knows a session.
+/// Where a session is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Everybody: it is in the log.
+    /// The session is in the replicated state.
     Global,
-    /// Its way into the log has begun.
+    /// The session's upgrade from local to global is pending.
     Rising,
     Local,
 }
@@ -31,19 +31,19 @@ pub enum Scope {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Locals {
-    /// None.
+    /// All sessions are replicated.
     #[default]
     Off,
-    /// All, and they cannot make ephemeral nodes.
+    /// All sessions are local and cannot create ephemeral znodes.
     On,
-    /// All, until they make an ephemeral node.
+    /// Sessions are local until they create an ephemeral znode.
     Upgrade,
 }
 
-/// Of an outcome that nobody waits for: a session has come into the log.
+/// The token of the write that upgrades a session. Its outcome is not sent to the client.
 pub const RISEN: u64 = 1;
 
-/// Ids below the byte that names the node.
+/// The bits of a session id below the byte that holds the node id.
 const LOW: u64 = (1 << 56) - 1;
 
 /// All local sessions of a node.
@@ -56,20 +56,20 @@ pub struct Register {
 #[derive(Debug, Default)]
 struct Live {
     sessions: BTreeMap<u64, Local>,
-    /// Those that have run out are looked for when there are so many.
+    /// Expired sessions are removed when the table reaches this size.
     sweep_at: usize,
 }
 
 #[derive(Debug)]
 struct Local {
-    /// Connections that speak for it: two, where the server has not heard of the end of the first.
+    /// The number of attached connections. It is 2 if the client reconnects before the server notices the disconnect.
     connections: u32,
-    /// Without any it ends then.
+    /// When the session expires if it has no connection.
     until: Nanos,
 }
 
 impl Register {
-    /// Where its ids begin: at another place in each boot.
+    /// Sets the first id, which should differ in each boot.
     pub fn begin_at(&self, random: u64) {
         self.next.store(random, Ordering::Relaxed);
     }
@@ -93,14 +93,14 @@ impl Register {
         id
     }
 
-    /// Its client is back. False: there is none of this id, or it has run out.
+    /// Attaches a new connection. Returns false if the session is unknown or expired.
     pub fn attach(&self, id: u64, now: Nanos) -> bool {
         let mut live = self.live();
         let local = live.sessions.get_mut(&id).filter(|local| local.connections > 0 || now < local.until);
         local.map(|local| local.connections += 1).is_some()
     }
 
-    /// A connection of its has ended.
+    /// Detaches a closed connection.
     pub fn leave(&self, id: u64, until: Nanos) {
         if let Some(local) = self.live().sessions.get_mut(&id) {
             (local.connections, local.until) = (local.connections.saturating_sub(1), until);
@@ -112,7 +112,7 @@ impl Register {
     }
 }
 
-/// Whether a request makes a node that ends with its session.
+/// Whether a request creates an ephemeral znode.
 fn makes_ephemeral(code: i32, record: &[u8]) -> bool {
     let is_one = |change: &Change<'_>| {
         let plain = |op| matches!(op, op::CREATE | op::CREATE2);
@@ -130,7 +130,8 @@ fn makes_ephemeral(code: i32, record: &[u8]) -> bool {
 }
 
 impl Session {
-    /// Asks how far this node's state is; its handshake is answered with that. False: no such session is local here.
+    /// Opens or resumes a local session, and reads this node's zxid to complete the handshake. Returns false if `asked` is not a
+    /// local session of this node.
     pub(super) fn begin_local(&mut self, door: &mut Zk, cx: &mut Cx<'_>, asked: u64) -> bool {
         let locals = &door.board.locals;
         self.id = match asked {
@@ -144,7 +145,7 @@ impl Session {
         true
     }
 
-    /// A local session that is about to make an ephemeral node comes into the log first.
+    /// Upgrades a local session before a request that creates an ephemeral znode.
     pub(super) fn rise_for(&mut self, door: &Zk, cx: &mut Cx<'_>, code: i32, record: &[u8]) {
         if door.config.locals != Locals::Upgrade || !makes_ephemeral(code, record) {
             return;
@@ -163,12 +164,12 @@ impl Session {
         cx.write(&write, RISEN, |out| out.extend_from_slice(&timeout));
     }
 
-    /// What the envelopes of its writes say: nothing of a session that the log does not know.
+    /// The session id for command envelopes. It is 0 for a local session, which the realm does not know.
     pub(super) fn in_log(&self) -> u64 {
         if self.scope == Scope::Local { 0 } else { self.id }
     }
 
-    /// Its connection has ended.
+    /// Starts the timeout of a local session whose connection has closed.
     pub(super) fn leave_local(&self, door: &Zk) {
         if self.scope == Scope::Local {
             door.board.locals.leave(self.id, self.heard.plus(super::silence(self.timeout_ms)));

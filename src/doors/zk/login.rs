@@ -1,4 +1,4 @@
-//! Who a connection speaks for: auth packets, SASL, and what a server may demand before it serves anybody.
+//! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
 use quorate_base::Nanos;
 use quorate_realms::tree::acl::Scheme;
@@ -12,7 +12,7 @@ use super::sasl::{Proven, challenge};
 use super::session::Session;
 
 impl Session {
-    /// Of the schemes that the operator demands it has shown one.
+    /// Whether the client has an id of one of the required schemes, or none is required.
     pub(super) fn is_let_in(&self, door: &Zk) -> bool {
         let demanded = &door.config.demanded;
         demanded.is_empty() || self.ids().iter().any(|(scheme, _)| demanded.contains(&scheme))
@@ -40,7 +40,8 @@ impl Session {
         login != Login::Refused
     }
 
-    /// One step of a login: the error and the reply's body. Where nobody can log in so, a reference says nothing.
+    /// Runs one step of a SASL login and returns the error code and body. Without SASL users, responds with a null token, as
+    /// ZooKeeper does.
     pub(super) fn on_sasl(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> (i32, Vec<u8>) {
         let mut body = Vec::new();
         let Some(users) = door.users.clone() else {

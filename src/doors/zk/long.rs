@@ -1,7 +1,7 @@
-//! Reads that are more than a turn's work: answered from a picture of the tree, while writes go on.
+//! Reads that take more than one turn. They run on a picture of the tree while writes continue.
 //!
-//! To its client all is as if the server had answered at the moment of the picture. So the watch is set at that moment, and
-//! whatever this connection is told from then on, events and replies, waits behind the answer.
+//! To the client, such a read must appear to happen when the picture was taken. Its watch is therefore set at that moment, and
+//! all later events and responses of the connection are queued behind its response.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::session::Session;
 use super::watches::{Kind, mode};
 use super::{Zk, wire};
 
-/// Those of one connection, the oldest first, if there are any: few ever have one.
+/// A connection's long reads, oldest first. Boxed because few connections ever have one.
 pub(super) type Longs = Option<Box<VecDeque<Long>>>;
 
 /// A read that is being answered.
@@ -27,14 +27,14 @@ pub(super) struct Long {
     query: Vec<u8>,
     mark: Mark,
     reply: Vec<u8>,
-    /// What the client is told next.
+    /// Output to send after this read's response.
     behind: Vec<u8>,
-    /// The connection ends with that, and why.
+    /// If set, the connection is closed for this reason after that output.
     last: Option<&'static str>,
 }
 
 impl Session {
-    /// What the client is told goes here.
+    /// The buffer for output to the client. During a long read, this is the queue behind its response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
         if self.long.is_some() {
             cx.keeps_back(self.held_out());
@@ -45,7 +45,7 @@ impl Session {
         }
     }
 
-    /// Bytes of long reads that are being answered, and behind them.
+    /// The size of the unfinished long responses and the output queued behind them.
     pub(super) fn held_out(&self) -> usize {
         self.long.iter().flat_map(|all| all.iter()).map(|long| long.reply.len() + long.behind.len()).sum()
     }
@@ -58,7 +58,7 @@ impl Session {
         self.long.as_mut()?.back_mut()
     }
 
-    /// Hangs up when all has been said.
+    /// Closes the connection after all queued output.
     pub(super) fn part(&mut self, cx: &mut Cx<'_>, why: &'static str) {
         match self.last_long() {
             Some(long) => long.last = Some(why),
@@ -66,7 +66,7 @@ impl Session {
         }
     }
 
-    /// The first request is a long read, and the state is now as its answer will show it.
+    /// Starts a long read on `picture` for the request at the front of the queue.
     pub(super) fn begin_long(
         &mut self,
         door: &mut Zk,
@@ -92,7 +92,7 @@ impl Session {
         door.long.push_back(cx.conn);
     }
 
-    /// A turn's share of the first one. False: it is answered.
+    /// Works on the oldest long read for one turn. Returns false when it is finished.
     pub(super) fn go_on(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(all) = &mut self.long else { return false };
         let long = all.front_mut().expect("there is no row without one");

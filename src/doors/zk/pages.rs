@@ -1,7 +1,6 @@
-//! What the reference's AdminServer shows at `/commands/NAME`, as JSON of the same keys.
+//! The JSON pages that ZooKeeper's AdminServer serves at `/commands/NAME`, with the same keys.
 //!
-//! Everything comes from the board. What is too long to be kept there is asked for first (`lists`), or left to the
-//! four-letter words.
+//! The data comes from the board. Long lists are requested first (see `lists`), or are available only as four-letter words.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +12,8 @@ use super::board::{Board, Mode};
 use super::lists::{Dump, Paths};
 use super::words::{VERSION, monitor, rounded};
 
-/// Every command with its short names, and the right that it takes. Names of nodes are data; a session's id is all that it
-/// takes to come back as that session.
+/// Every command with its aliases and its required permission. Pages with znode paths or session ids need `ReadAll`, because
+/// paths are data and an id is enough to take over a session.
 pub const COMMANDS: [(&str, &[&str], Right); 25] = [
     ("configuration", &["conf", "config"], Right::See),
     ("connection_stat_reset", &["crst"], Right::Operate),
@@ -50,7 +49,7 @@ pub fn list() -> String {
     COMMANDS.iter().map(link).collect()
 }
 
-/// A command by any of its names, and what it takes.
+/// Looks up a command by name or alias. Returns its full name and required permission.
 pub fn command_of(name: &str) -> Option<(&'static str, Right)> {
     let asked = name.to_ascii_lowercase();
     let known = |(name, short, _): &&(&'static str, &[&str], Right)| {
@@ -59,7 +58,7 @@ pub fn command_of(name: &str) -> Option<(&'static str, Right)> {
     COMMANDS.iter().find(known).map(|(name, _, right)| (*name, *right))
 }
 
-/// The page shows lists that are to be asked for.
+/// Whether the page needs a call of `Lists::ask` first.
 pub fn needs_lists(name: &str) -> bool {
     matches!(command_of(name), Some(("dump" | "watches" | "watches_by_path", _)))
 }
@@ -152,12 +151,12 @@ fn body(command: &str, board: &Board, config: &Config, now_ms: u64) -> Result<Va
 
 const NOT_LISTED: &str = "a loop of this server did not answer in time; ask again";
 
-/// Ids as the reference writes them.
+/// Keys the paths by signed decimal session id, as ZooKeeper does.
 fn by_session(paths: Paths) -> Map<String, Value> {
     paths.into_iter().map(|(session, own)| ((session as i64).to_string(), own.into())).collect()
 }
 
-/// Followers do not know when sessions end.
+/// The `dump` page. Only the leader knows the sessions' expiry times.
 fn dump(board: &Board) -> Option<Value> {
     let Dump { ends, ephemerals } = board.lists.take_dump()?;
     let mut ids: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
@@ -170,10 +169,10 @@ fn dump(board: &Board) -> Option<Value> {
     }))
 }
 
-/// What `monitor` and the metrics show.
+/// The values for the `monitor` page and the metrics.
 pub fn numbers(board: &Board, now_ms: u64) -> Map<String, Value> {
     let facts = &board.facts;
-    // The reference counts the root twice.
+    // ZooKeeper counts the root twice.
     let facts = [facts.nodes.get() + 1, facts.ephemerals.get(), facts.bytes.get(), facts.sessions.get()];
     monitor(board, facts, now_ms).into_iter().map(|(key, value)| (key.into(), value)).collect()
 }
@@ -240,7 +239,7 @@ fn stats(board: &Board, now_ms: u64) -> Value {
 mod tests {
     use super::*;
 
-    /// Keys by page, as the reference's server 3.9.5 writes them.
+    /// The expected keys are those of ZooKeeper 3.9.5.
     #[test]
     fn pages_have_the_references_keys() {
         let board = Board::new(2);

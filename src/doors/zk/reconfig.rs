@@ -1,7 +1,7 @@
-//! `reconfig`: members that join, leave or change, as ZooKeeper's clients ask for it.
+//! ZooKeeper's `reconfig` request, which adds, removes or changes members.
 //!
-//! The state says who the members are and whether this client may change them, the leader does it, and the reply is
-//! `/zookeeper/config` once that shows it. Meanwhile nothing else of the connection is under way.
+//! The door reads the current members and the client's permission from the state, and sends the change to the leader. It responds
+//! with `/zookeeper/config` once that znode shows the change. The connection's other requests wait meanwhile.
 
 use quorate_base::{MEMBERS_MAX, MemberChange, Nanos, Seat, Verdict};
 use quorate_door::{Answer, Crowd, Cx, Level};
@@ -16,45 +16,45 @@ use super::refusals::tell;
 use super::session::Session;
 use super::{Zk, wire};
 
-/// For the leader to carry it out. Pings wait behind it, and a client gives up on a server after two thirds of its session's
-/// timeout.
+/// The time limit for a change. It is short because pings queue behind the request, and a client leaves a silent server after two
+/// thirds of its session timeout.
 const PATIENCE: Nanos = Nanos(5_000_000_000);
 
-/// Before the members are looked at again, where the leader knows others than this node.
+/// The delay before a retry when this node's view of the members differs from the leader's.
 const PAUSE: Nanos = Nanos(20_000_000);
 
-/// With the reference's default there are two voters at least.
+/// ZooKeeper requires at least two voters by default.
 const VOTERS_MIN: usize = 2;
 
-/// A change of members, as it was asked for, and how far it has come.
+/// A requested membership change and its progress.
 #[derive(Debug)]
 pub struct Reconfig {
     joining: Option<String>,
     leaving: Option<String>,
-    /// All that there shall be, in place of the two.
+    /// The complete new membership. Overrides `joining` and `leaving`.
     members: Option<String>,
-    /// The configuration that is to be changed; -1: any.
+    /// The expected version of the current configuration, or -1 for any.
     version: i64,
     until: Nanos,
-    /// What it shall come to; `None`: the leader has not begun.
+    /// The target membership, or `None` until the change is sent to the leader.
     to: Option<Vec<Seat>>,
 }
 
-/// What it takes next.
+/// The next step of a change.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Look,
     Ask(MemberChange),
-    /// Until `/zookeeper/config` changes, or until then.
+    /// Wait until `/zookeeper/config` changes, or until this time.
     Wait(Nanos),
-    /// What was just seen is the reply.
+    /// Respond with the configuration that was just read.
     Reply,
     Refuse(i32),
     HangUp,
 }
 
 impl Reconfig {
-    /// Its record was checked.
+    /// `record` must already be validated.
     pub fn new(record: &[u8], now: Nanos, timeout_ms: i32) -> Reconfig {
         let mut reader = Reader::new(record);
         let mut text =
@@ -65,11 +65,11 @@ impl Reconfig {
         Reconfig { joining, leaving, members, version, until: now.plus(patience), to: None }
     }
 
-    /// `shown`: the answer to `own::CONFIG`.
+    /// Handles `shown`, the answer to an `own::CONFIG` query.
     fn on_shown(&mut self, now: Nanos, shown: &[u8]) -> Next {
         let mut reader = Reader::new(shown);
         let (Ok(may), Ok(data)) = (reader.bool(), reader.bytes()) else { return Next::HangUp };
-        // A server that stands alone shows none.
+        // A standalone server has an empty configuration.
         let Some((servers, version)) = data.and_then(read) else { return Next::Refuse(code::UNIMPLEMENTED) };
         let from: Vec<Seat> = servers.iter().map(seat).collect();
         if let Some(to) = &self.to {
@@ -108,7 +108,7 @@ impl Reconfig {
         }
     }
 
-    /// The servers that there shall be, in order, or the error that the reference has for it.
+    /// Computes the new servers, sorted by id, or the error code that ZooKeeper would return.
     fn wanted(&self, mut all: Vec<Server>) -> Result<Vec<Server>, i32> {
         let bad = code::BAD_ARGUMENTS;
         let parts = |text: &Option<String>| -> Vec<String> {
@@ -146,7 +146,7 @@ impl Reconfig {
         all.sort_by_key(|server| server.id);
         let voters = all.iter().filter(|server| server.votes).count();
         if lists_all && voters == 0 && !all.is_empty() {
-            return Err(code::MARSHALLING_ERROR); // The reference stumbles over it.
+            return Err(code::MARSHALLING_ERROR); // ZooKeeper fails with this code.
         }
         if voters < VOTERS_MIN || all.len() > MEMBERS_MAX { Err(bad) } else { Ok(all) }
     }
@@ -165,13 +165,13 @@ fn read(data: &[u8]) -> Option<(Vec<Server>, i64)> {
 }
 
 impl Session {
-    /// Asks who the members are.
+    /// Issues a linearizable read of the membership.
     pub(super) fn look_at_members(&self, cx: &mut Cx<'_>) {
         let query = Query { session: self.id, ids: self.ids.bytes(), code: own::CONFIG, record: &[] };
         cx.read(RealmId::Tree, Level::Linearizable, 0, |out| query.write(out));
     }
 
-    /// The state or the leader has answered what was asked for a change of members.
+    /// Continues a membership change with an answer from the state or the leader.
     pub(super) fn go_on_with_members(&mut self, door: &mut Zk, cx: &mut Cx<'_>, answer: Answer<'_>) {
         let change = self.reconfig().expect("a change of members is what comes first");
         let next = match answer {
@@ -194,7 +194,7 @@ impl Session {
             (None, Answer::Found(reply)) => {
                 door.saw(reply);
                 tell(self, "reconfig", b"", |act| act.log("done", "the members are as was asked for"));
-                // Without the byte that says whether he may.
+                // Omit the byte that holds the client's permission.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
             (refused, _) => {
@@ -212,7 +212,7 @@ impl Session {
 }
 
 impl Zk {
-    /// Those who wait for a change of members to show look again: all of them, or whose time is over.
+    /// Reads the membership again for each waiting connection whose deadline satisfies `is_due`.
     pub(super) fn look_again(&mut self, crowd: &mut impl Crowd<Session>, is_due: impl Fn(Nanos) -> bool) {
         let all = std::mem::take(&mut self.changing).into_iter();
         let (due, rest): (Vec<_>, Vec<_>) = all.partition(|(_, until)| is_due(*until));

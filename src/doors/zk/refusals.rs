@@ -1,4 +1,4 @@
-//! What is refused at this door, for the audit.
+//! Writes denied requests to the audit log.
 
 use quorate_base::{ANYBODY, Nanos};
 use quorate_observe::Act;
@@ -9,7 +9,7 @@ use super::Zk;
 use super::session::Session;
 
 impl Zk {
-    /// `kind` is an operation or a way to log in, `of` what it was tried on.
+    /// Logs a denial. `kind` is the operation or login method, and `of` is its target.
     pub(super) fn refuse(&mut self, session: &Session, now: Nanos, kind: &'static str, of: &[u8], why: &str) {
         let from = session.stats().from;
         let subject =
@@ -17,7 +17,7 @@ impl Zk {
         self.audit.refuse(now, (kind, subject), from, || tell(session, kind, of, |act| act.refused(why)));
     }
 
-    /// Takes out of a reply what is for the audit: the client gets the rest.
+    /// Logs the denial in a reply, if any. Returns the reply without the realm's audit note.
     pub(super) fn heed<'a>(
         &mut self,
         session: &Session,
@@ -48,7 +48,7 @@ impl Zk {
     }
 }
 
-/// With the words for the audit. Of what somebody has shown only names: neither passwords nor their hashes.
+/// Calls `f` with the audit record of an action. The record has user names, but no passwords or hashes.
 pub(super) fn tell<R>(session: &Session, kind: &str, of: &[u8], f: impl FnOnce(&Act<'_>) -> R) -> R {
     let of = String::from_utf8_lossy(of);
     let what = format!("{kind} {of}");

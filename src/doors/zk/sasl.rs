@@ -1,9 +1,9 @@
-//! Logins by SASL with DIGEST-MD5 (RFC 2831), as ZooKeeper's clients have them.
+//! SASL logins with DIGEST-MD5 (RFC 2831), as ZooKeeper clients use them.
 //!
 //! ```text
 //! nothing        ──▶
 //!                ◀──  challenge: realm, nonce
-//! response: who, and a hash over his password and both sides' nonces
+//! response: the user name, and a hash of the password and both nonces
 //!                ──▶
 //!                ◀──  rspauth: the server knows the password, too
 //! ```
@@ -16,22 +16,22 @@ use ring::hmac;
 
 use super::auth::same;
 
-/// Both are the same for all of ZooKeeper's servers, wherever they are.
+/// All ZooKeeper servers use this realm and service name.
 const REALM: &str = "zk-sasl-md5";
 const SERVICE: &str = "zookeeper/zk-sasl-md5";
 
-/// Bytes of a response at most; RFC 2831 has half of it.
+/// The maximum size of a response in bytes.
 const RESPONSE_MAX: usize = 4096;
 
-/// Who may log in.
+/// The users who may log in.
 pub struct Users {
     passwords: BTreeMap<String, String>,
-    /// What nonces are made of.
+    /// The secret key from which nonces are derived.
     seed: hmac::Key,
     drawn: AtomicU64,
 }
 
-/// Who has logged in, and what he is told.
+/// A successful login: the user name and the server's final message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Proven {
     pub user: String,
@@ -44,13 +44,13 @@ impl Users {
         Users { passwords, seed: hmac::Key::new(hmac::HMAC_SHA256, &seed), drawn: AtomicU64::new(0) }
     }
 
-    /// Nobody can foresee it, and no two logins have the same.
+    /// Returns a unique, unpredictable nonce.
     pub fn nonce(&self) -> String {
         let nth = self.drawn.fetch_add(1, Ordering::Relaxed);
         hex(&hmac::sign(&self.seed, &nth.to_le_bytes()).as_ref()[..20])
     }
 
-    /// What a client says to a challenge with this nonce. The error is for the log.
+    /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
     pub fn judge(&self, nonce: &str, response: &[u8]) -> Result<Proven, &'static str> {
         let said = directives(response).ok_or("a response that does not parse")?;
         let get = |key| said.get(key).map(String::as_str);
@@ -87,12 +87,12 @@ impl Users {
     }
 }
 
-/// What the server says first.
+/// The server's first message.
 pub fn challenge(nonce: &str) -> String {
     format!("realm=\"{REALM}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess")
 }
 
-/// `key=value, key="value"`, with a backslash in front of what is to be taken as it stands. `None`: it is nothing of the kind.
+/// Parses a list like `key=value, key="value"`, with backslash escapes inside quotes. Returns `None` if it is malformed.
 fn directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
     let text = std::str::from_utf8(response).ok().filter(|text| text.len() <= RESPONSE_MAX)?;
     let mut all = BTreeMap::new();
@@ -118,7 +118,7 @@ fn directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
                 &quoted[end + 1..]
             }
         };
-        // Nobody says a thing twice.
+        // Reject duplicate keys.
         if all.insert(key.trim().to_ascii_lowercase(), value).is_some() {
             return None;
         }
@@ -128,7 +128,7 @@ fn directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
     Some(all)
 }
 
-/// What can be is hashed in ISO 8859-1, whatever it is sent in.
+/// Encodes text for hashing: in ISO 8859-1 if possible, otherwise in UTF-8.
 fn latin(text: &str) -> Vec<u8> {
     let bytes: Option<Vec<u8>> = text.chars().map(|char| u8::try_from(u32::from(char)).ok()).collect();
     bytes.unwrap_or_else(|| text.as_bytes().to_vec())

@@ -1,4 +1,4 @@
-//! The ZooKeeper door of a whole node: its keys, and what its lanes share.
+//! The ZooKeeper door's configuration and the state that its lanes share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,45 +16,45 @@ use super::sasl::Users;
 use super::{Board, Config, FRAME_LIMIT, IN_TLS, Locals, PLAIN, Zk, jaas, pages};
 
 keys! {
-    /// What an operator says to the ZooKeeper door.
+    /// The ZooKeeper door's flags and configuration keys.
     pub struct Args {
-        /// Where ZooKeeper's clients are listened for, or off [default: 127.0.0.1:2181]
+        /// Address to listen on for ZooKeeper clients, or off [default: 127.0.0.1:2181]
         pub zk: Listen,
-        /// Where ZooKeeper's clients are listened for in TLS; needs --tls-cert.
+        /// Address to listen on for ZooKeeper clients that use TLS; needs --tls-cert.
         pub zk_tls: SocketAddr,
-        /// Bounds of the session timeouts that ZooKeeper's clients may have, in milliseconds [default: 4000,40000]
+        /// Minimum and maximum ZooKeeper session timeout, in milliseconds [default: 4000,40000]
         #[arg(value_delimiter = ',')]
         pub zk_timeout_ms: Vec<u32>,
         /// Four-letter words that the ZooKeeper door answers, or * for all [default: srvr]
         #[arg(value_delimiter = ',')]
         pub zk_words: Vec<String>,
-        /// USER:HASH of who may do everything at the ZooKeeper door (`superDigest` there)
+        /// USER:HASH of the ZooKeeper superuser (ZooKeeper's `superDigest`)
         pub zk_super: String,
-        /// File of those who may log in at the ZooKeeper door by SASL (DIGEST-MD5): the JAAS file of a ZooKeeper server, whose
-        /// section Server has a line user_NAME="PASSWORD" for each
+        /// JAAS file with the users who may log in to the ZooKeeper door with SASL (DIGEST-MD5). Its section Server has a line
+        /// user_NAME="PASSWORD" for each user
         pub zk_sasl: PathBuf,
-        /// Who of them may do everything (`superUser` there)
+        /// The SASL user who has all permissions (ZooKeeper's `superUser`)
         pub zk_sasl_super: String,
-        /// Serve ZooKeeper's clients only once they have shown an id of one of these schemes: sasl, digest, x509 or ip
-        /// (`enforce.auth.schemes` there)
+        /// Require ZooKeeper clients to authenticate with one of these schemes: sasl, digest, x509 or ip (ZooKeeper's
+        /// `enforce.auth.schemes`)
         #[arg(value_delimiter = ',', value_name = "SCHEME")]
         pub zk_demand: Vec<String>,
-        /// Whether ZooKeeper's clients that may write to /zookeeper/config can change the members (`reconfigEnabled` there)
+        /// Let ZooKeeper clients with write access to /zookeeper/config change the members (ZooKeeper's `reconfigEnabled`)
         /// [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_reconfig: bool,
-        /// Whether sessions of ZooKeeper's clients stay with their server and cost the log nothing: no client can take his to
-        /// another server then, nor make ephemeral nodes, unless `upgrade` lets all know the session as soon as it makes one
-        /// (`localSessionsEnabled` and `localSessionsUpgradingEnabled` there) [default: off]
+        /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot move to another server or create
+        /// ephemeral znodes. With `upgrade`, it is replicated when it creates its first one (ZooKeeper's `localSessionsEnabled`
+        /// and `localSessionsUpgradingEnabled`) [default: off]
         pub zk_local_sessions: Locals,
-        /// Bytes of a ZooKeeper client's request at most (`jute.maxbuffer` there) [default: 1048575]
+        /// Maximum size of a ZooKeeper request in bytes (ZooKeeper's `jute.maxbuffer`) [default: 1048575]
         pub zk_frame: u32,
-        /// ZooKeeper connections from one address, 0 for any number [default: 60]
+        /// Maximum ZooKeeper connections from one address, 0 for no limit [default: 60]
         pub zk_per_address: u32,
-        /// Whether ZooKeeper's clients may make nodes with a time to live [default: as the cluster has it, at first yes]
+        /// Let ZooKeeper clients create znodes with a TTL [default: the cluster's setting, initially yes]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_ttl_nodes: bool,
-        /// Whether the hard limits of ZooKeeper's quotas hold [default: as the cluster has it, at first no]
+        /// Enforce the hard limits of ZooKeeper quotas [default: the cluster's setting, initially no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_enforce_quota: bool,
     }
@@ -113,7 +113,7 @@ impl Args {
         })
     }
 
-    /// What the `conf` word shows, in the reference's names and order.
+    /// The settings that `conf` prints, with ZooKeeper's names and order.
     fn shown(
         &self,
         timeout_ms: (i32, i32),
@@ -187,7 +187,7 @@ impl quorate_door::Server for Server {
         self.board.see(seen);
     }
 
-    /// By the names that the reference's metrics provider has.
+    /// Uses the names of ZooKeeper's metrics provider.
     fn numbers(&self, now: Nanos, text: &mut Text) {
         for (name, value) in pages::numbers(&self.board, now.0 / 1_000_000) {
             if value.is_number() {
@@ -197,7 +197,7 @@ impl quorate_door::Server for Server {
     }
 
     fn page(&self, name: &str) -> (&'static str, Right) {
-        // One that there is not says so itself.
+        // `show` reports an unknown command.
         pages::command_of(name).unwrap_or(("commands", Right::See))
     }
 

@@ -1,8 +1,8 @@
-//! One connection: its handshake, and its requests in their order.
+//! One connection's state and its queue of requests.
 //!
-//! Replies leave in the order in which requests came, and a read sees the writes before it and none behind it: it is
-//! asked for as the state is between them, so all may be under way at once. A `sync` waits until what came before it is
-//! answered, and a write behind a `sync` until that is; reads go along with it, as reads of its kind.
+//! Responses are sent in request order. A read sees all earlier writes and no later ones, because it runs between them, so
+//! reads and writes can be pending together. A `sync` waits until all earlier requests are answered. Writes after a `sync` wait
+//! for it, while reads join its quorum check.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -30,20 +30,20 @@ use super::{Zk, silence, tables, wire, words};
 /// How long a connection may take until its session is open.
 const HANDSHAKE: Nanos = Nanos(10_000_000_000);
 
-/// Requests of one connection without a reply, and bytes of those that wait for others: beyond, it is not read.
+/// The door stops reading from a connection with `WINDOW` unanswered requests or `HELD_MAX` bytes of held requests.
 const WINDOW: usize = 16 << 10;
 const HELD_MAX: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nothing has come yet.
+    /// The first frame has not arrived yet.
     Greeting,
-    /// A four-letter word waits for numbers.
+    /// A four-letter word waits for data from the realm.
     Word(words::Word),
-    /// Its session is being opened or attached.
+    /// The session is being opened or attached.
     Opening,
     Open,
-    /// A reply that ends the connection is on its way: what comes now is not looked at.
+    /// A pending request will close the connection. Further input is discarded.
     Leaving,
 }
 
@@ -58,17 +58,17 @@ struct Item {
 
 #[derive(Debug)]
 enum Step {
-    /// Its record, until those before it have been answered.
+    /// The request's record, held until earlier requests are answered.
     Held(Box<[u8]>),
-    /// In the log, or asked of the state. For a read that sets watches: what the answer needs for that.
+    /// Issued as a write or read. A read that sets a watch keeps its path here.
     Asked(Option<Box<[u8]>>),
-    /// Watches to be set anew, in pieces, each of which is asked for by itself.
+    /// A `setWatches` request, split into pieces that are issued as separate reads.
     Watches(VecDeque<Vec<u8>>),
     /// A change of members, which takes several answers.
     Reconfig(Box<Reconfig>),
-    /// Answered when it is first: an error, and the body.
+    /// A finished response that waits to reach the front. `last` closes the connection after it.
     Ready { err: i32, body: Vec<u8>, last: bool },
-    /// Closes without a word when it is first.
+    /// Closes the connection without a response when it reaches the front.
     Hang,
 }
 
@@ -86,30 +86,30 @@ pub struct Session {
     pub(super) timeout_ms: i32,
     stats: Arc<ConnStats>,
     pub(super) ids: OwnIds,
-    /// Of a login by SASL that has begun.
+    /// The nonce of the SASL login in progress.
     pub(super) nonce: Option<Box<str>>,
     /// Clients may change the members here.
     pub(super) reconfigures: bool,
     pub(super) heard: Nanos,
     queue: VecDeque<Item>,
-    /// Reads in front of all these that are being answered.
+    /// Long reads in progress. They precede all items in `queue`.
     pub(super) long: Longs,
     /// Items at the front of the queue that wait for nothing but their answer.
     issued: usize,
-    /// Of the first of those that are asked now: a quorum is asked for a `sync`, and for the reads behind it.
+    /// The class of the first issued request, which decides what can be issued along with it.
     together: Class,
-    /// How much is asked now, and how much of it for lists.
+    /// The number of issued, unanswered requests. `lists` counts the listings among them.
     asked: u32,
     lists: u32,
-    /// The last write, by its number in this lane; 0: none.
+    /// The lane's sequence number of this connection's last write, or 0.
     written: u64,
-    /// What the last reply showed.
+    /// The zxid of the last response from the realm.
     shown: u64,
     held_bytes: usize,
-    /// What the handshake said, until it is answered.
+    /// Fields of the handshake request, kept until it is answered.
     pub(super) last_zxid: i64,
     pub(super) wants_flag: bool,
-    /// The session went elsewhere before its handshake was answered.
+    /// The session moved or ended before its handshake was answered.
     pub(super) lost: bool,
 }
 
@@ -151,7 +151,7 @@ impl Session {
         &self.stats
     }
 
-    /// Its certificate names it so.
+    /// Adds the subject of the client's certificate as an id.
     pub fn prove(&mut self, subject: &[u8]) {
         self.ids.add(Scheme::X509, subject);
     }
@@ -160,13 +160,13 @@ impl Session {
         self.ids.ids()
     }
 
-    /// Its session is gone or somebody else's.
+    /// Handles the end of the session, or its move to another connection.
     pub fn lose(&mut self, cx: &mut Cx<'_>, why: &'static str) {
         match self.phase {
-            // The outcome of its own handshake tells the rest.
+            // `on_connected` closes the connection.
             Phase::Opening => self.lost = true,
-            // It said goodbye itself, and is about to hear the answer, if only behind a long read. Anything in front of that would be answered from a
-            // state in which it has nothing any more.
+            // The client closed the session itself and still needs the response, which may wait behind a long read. Earlier
+            // requests must not be answered, because the session's ephemeral znodes are already deleted.
             Phase::Leaving if self.queue.front().is_none_or(|first| first.code == op::CLOSE_SESSION) => {}
             _ => cx.hang_up(why),
         }
@@ -307,7 +307,7 @@ impl Session {
                     ready(code::AUTH_FAILED, true)
                 }
             },
-            // Not all members would know who he is.
+            // Below this feature level, some members do not understand SASL ids.
             Ok(Sort::Sasl) if cx.standing().level < LEVEL => Step::Hang,
             Ok(Sort::Sasl) => {
                 let (err, body) = self.on_sasl(door, cx.now, record);
@@ -324,7 +324,7 @@ impl Session {
         self.pump(door, cx);
     }
 
-    /// Nothing is under way: what most clients say most of the time costs no queue.
+    /// The fast path for the most common request, a ping on an idle connection. It bypasses the queue.
     fn on_ping(&self, door: &Zk, cx: &mut Cx<'_>, xid: i32) {
         door.lane().sent.add(1);
         door.lane().latency(0);
@@ -337,12 +337,12 @@ impl Session {
         cx.out().extend_from_slice(&reply);
     }
 
-    /// Whether a request of this code may go along with what is asked now.
+    /// Whether a request with this opcode can be issued along with the pending ones.
     fn may_ask(&self, code: i32) -> bool {
         self.asked == 0 || self.together.takes(self.class_of(code))
     }
 
-    /// Where clients may not change members the log has the answer.
+    /// If `reconfig` is disabled, it counts as a write, which the realm rejects.
     fn class_of(&self, code: i32) -> Class {
         if code == op::RECONFIG && self.reconfigures { Class::Members } else { class_of(code) }
     }
@@ -474,7 +474,7 @@ impl Session {
         self.pump(door, cx);
     }
 
-    /// The change of members that comes first.
+    /// The membership change at the front of the queue, if any.
     pub(super) fn reconfig(&mut self) -> Option<&mut Reconfig> {
         match self.queue.front_mut() {
             Some(Item { step: Step::Reconfig(change), .. }) => Some(change),
@@ -482,7 +482,7 @@ impl Session {
         }
     }
 
-    /// It is over. Returns its number.
+    /// Removes the finished membership change from the queue and returns its xid.
     pub(super) fn end_reconfig(&mut self, door: &Zk, now: Nanos) -> i32 {
         self.answered(door, now).xid
     }
@@ -498,7 +498,7 @@ impl Session {
         item
     }
 
-    /// The same, for a read that is yet to be answered: its number, its operation and the path that it watches.
+    /// Like `answered`, for a long read. Returns its xid, its opcode and the path to watch.
     pub(super) fn take_asked(&mut self, door: &Zk, now: Nanos) -> (i32, i32, Option<Box<[u8]>>) {
         let item = self.answered(door, now);
         let Step::Asked(watched) = item.step else {
@@ -507,7 +507,7 @@ impl Session {
         (item.xid, item.code, watched)
     }
 
-    /// Answers what is first and needs nobody, then asks what may be asked.
+    /// Responds to the ready items at the front of the queue, and issues as many held requests as possible.
     pub(super) fn pump(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
             while let Some(first) = self.queue.front() {
@@ -526,7 +526,7 @@ impl Session {
         }
     }
 
-    /// Asks for one more; false if nothing more may be asked now.
+    /// Issues the next request. Returns false if none can be issued now.
     fn ask_next(&mut self, cx: &mut Cx<'_>) -> bool {
         let Some(code) = self.queue.get(self.issued).map(|next| next.code) else { return false };
         let may = !is_table(code) && self.may_ask(code);
@@ -536,7 +536,7 @@ impl Session {
                 unreachable!("it is beyond those asked")
             }
             Step::Ready { .. } | Step::Hang => {
-                // It waits only for its turn, and what comes behind need not wait for that.
+                // A finished item does not block the requests behind it.
                 self.issued += 1;
                 true
             }
@@ -552,7 +552,7 @@ impl Session {
         }
     }
 
-    /// The first item needs no answer from outside.
+    /// Responds to an item that needs no answer from the realm.
     fn finish(&mut self, door: &mut Zk, cx: &mut Cx<'_>, item: Item) {
         self.count_reply(door, &item, cx.now);
         let (err, body, last) = match item.step {
@@ -568,9 +568,9 @@ impl Session {
         let zxid = match item.code {
             op::AUTH | op::SASL => 0,
             _ if err == code::AUTH_REQUIRED => 0,
-            // What the reference says of a request that never reached its state.
+            // ZooKeeper sends this zxid for a request that it did not process.
             _ if err == code::UNIMPLEMENTED => -1,
-            // The door may have been told of changes that what is asked already will not show.
+            // The lane's zxid may be higher than that of the responses that are still to come.
             _ if self.asked > 0 => self.shown as i64,
             _ => door.zxid as i64,
         };
@@ -583,7 +583,7 @@ impl Session {
         }
     }
 
-    /// Requests that are not answered yet, and never will be once the connection is gone.
+    /// The number of unanswered requests.
     pub(super) fn unanswered(&self) -> u64 {
         self.queue.len() as u64
     }

@@ -1,10 +1,10 @@
-//! Requests by their kind: whether a record is what its code says, and what may be under way beside what.
+//! Validates request records, and decides which requests can be pending together.
 
 use quorate_realms::tree::acl::{self, Ids};
 use quorate_realms::tree::jute::{Malformed, Reader};
 use quorate_realms::tree::ops::{Change, Part, Parts, Watched, op};
 
-/// What may be under way together.
+/// A request's class determines which other requests can be issued along with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     Write,
@@ -12,12 +12,12 @@ pub enum Class {
     Read,
     /// Answered after a quorum check: sync, and reads behind it.
     Quorum,
-    /// Changes members, alone.
+    /// A membership change, which runs alone.
     Members,
 }
 
 impl Class {
-    /// Whether a request of the other class may go along with those that are under way, of which the first is of this one.
+    /// Whether a request of class `other` can join pending requests of which the first has this class.
     pub fn takes(self, other: Class) -> bool {
         match (self, other) {
             (Class::Members, _) | (_, Class::Members) => false,
@@ -33,18 +33,18 @@ pub fn watched_path(record: &[u8]) -> Option<Box<[u8]>> {
     if read.watch { read.path.map(Into::into) } else { None }
 }
 
-/// What kind of request a code makes.
+/// How the door handles a request.
 pub enum Sort {
-    /// Of the log or the state.
+    /// A write or read of the realm.
     Asked,
-    /// Of the tables of watches; everything else keeps its place before and behind it.
+    /// An operation on the watch tables. It runs after all earlier requests and before all later ones.
     Table,
     Ping,
     Auth,
     WhoAmI,
     Sasl,
     Unknown,
-    /// An access list is longer than a server can look through again and again.
+    /// The request has an ACL that is too long to check on every access.
     LongList,
 }
 
@@ -52,7 +52,7 @@ pub fn is_table(code: i32) -> bool {
     matches!(code, op::ADD_WATCH | op::REMOVE_WATCHES | op::CHECK_WATCHES)
 }
 
-/// Its answer may be as long as the tree is wide.
+/// Whether the response can grow with the number of znodes.
 pub fn is_list(code: i32) -> bool {
     matches!(
         code,
@@ -81,7 +81,7 @@ pub fn class_of(code: i32) -> Class {
     }
 }
 
-/// Whether a change names an access list that is too long for whoever has these ids.
+/// Whether a change has an ACL that is too long for a client with these ids.
 fn has_long_list(change: &Change<'_>, ids: Ids<'_>) -> bool {
     let list = match change {
         Change::Create(create) => create.acl,
@@ -91,7 +91,7 @@ fn has_long_list(change: &Change<'_>, ids: Ids<'_>) -> bool {
     list.is_some_and(|list| !acl::fits(list, ids))
 }
 
-/// Whether the record is what its code says, before it has any effect.
+/// Validates a request's record against its opcode, and classifies the request.
 pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> {
     let mut reader = Reader::new(record);
     match code {
@@ -154,7 +154,7 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
                 reader.string_vector()?;
             }
         }
-        // Among them: check outside a multi, and deleteContainer, which is not for clients.
+        // This includes `check` outside a multi, and `deleteContainer`, which clients may not send.
         _ => return Ok(Sort::Unknown),
     }
     Ok(Sort::Asked)

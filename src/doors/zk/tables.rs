@@ -1,4 +1,4 @@
-//! What a connection does to the tables of watches by itself: adding, removing, and setting them anew.
+//! Requests that add, check, remove or restore watches.
 
 use std::collections::VecDeque;
 
@@ -12,16 +12,16 @@ use super::session::Session;
 use super::watches::{Kind, mode};
 use super::{Zk, wire};
 
-/// Watches that are set anew at a time.
+/// The most watches that one read restores.
 const PIECE: usize = 500;
 
-/// What the table of a watch takes, in bytes written.
+/// The cost of adding one watch, in the unit of `Cx::spend`.
 const WATCH_BYTES: usize = 1 << 10;
 
-/// Vectors of paths in the longest of these records.
+/// The number of path vectors in a `setWatches2` record.
 const VECTORS: usize = 5;
 
-/// The record of a setWatches as several that ask for less each, and for the same together.
+/// Splits a `setWatches` record into records of at most `PIECE` paths.
 pub(super) fn pieces(record: &[u8]) -> VecDeque<Vec<u8>> {
     let (since, vectors) = record.split_at(8);
     let (mut reader, mut pieces) = (Reader::new(vectors), VecDeque::new());
@@ -51,7 +51,7 @@ pub(super) fn pieces(record: &[u8]) -> VecDeque<Vec<u8>> {
 }
 
 impl Session {
-    /// Operations on the tables of watches alone.
+    /// Handles a request that affects only the watch tables.
     pub(super) fn on_table(
         &mut self,
         door: &mut Zk,
@@ -63,7 +63,7 @@ impl Session {
         let (Ok(path), Ok(which)) = (reader.bytes(), reader.i32()) else {
             return (code::MARSHALLING_ERROR, Vec::new());
         };
-        // Null is a path that nothing happens at, as in the reference.
+        // As in ZooKeeper, a null path is accepted and never fires.
         let path = path.unwrap_or(b"\0");
         let (conn, watches) = (cx.conn, &mut door.watches);
         if code == op::ADD_WATCH {
@@ -78,7 +78,7 @@ impl Session {
             door.count_watches();
             return (code::OK, vec![0; 4]);
         }
-        // Checking looks at one table where removing clears two.
+        // The tables and modes that each watcher type covers.
         let places: &[(Kind, u8)] = match which {
             1 => &[(Kind::Child, mode::ONCE)],
             2 => &[(Kind::Data, mode::ONCE)],
@@ -98,7 +98,7 @@ impl Session {
         (if found { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// A returning client's watches: what has happened meanwhile is told at once, the others are set.
+    /// Restores a reconnected client's watches. Those that missed a change fire at once, and the others are registered.
     pub(super) fn take_watches(
         &mut self,
         door: &mut Zk,

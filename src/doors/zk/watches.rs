@@ -1,7 +1,7 @@
-//! Who watches which paths: two tables by path and connection, as the protocol has them.
+//! ZooKeeper's two watch tables, for data and for children, indexed by path and by connection.
 //!
-//! A registration is the connection's, not the session's, and goes with it. One connection gets one event per
-//! change and table, however many ways it watches.
+//! A watch belongs to its connection, not to the session, and ends with the connection. A connection gets one event per change
+//! and table, even if it watches in several modes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use std::sync::Arc;
 use quorate_base::ConnId;
 use quorate_realms::tree::paths;
 
-/// How a path is watched; several may hold at once.
+/// Watch modes, as bits that can be combined.
 pub mod mode {
-    /// Until it fires.
+    /// Removed when it fires.
     pub const ONCE: u8 = 1;
     pub const PERSISTENT: u8 = 2;
-    /// With all that lies below.
+    /// Persistent, and also covers all descendants.
     pub const RECURSIVE: u8 = 4;
     pub const ANY: u8 = 7;
 }
@@ -44,7 +44,7 @@ enum Watchers {
 #[derive(Debug, Default)]
 struct Table {
     paths: BTreeMap<Arc<[u8]>, Watchers>,
-    /// Registrations in it.
+    /// The number of registrations.
     count: usize,
 }
 
@@ -52,18 +52,18 @@ struct Table {
 pub struct Watches {
     data: Table,
     child: Table,
-    /// Recursive registrations by the length of their paths: nobody looks at other paths above.
+    /// The number of recursive watches by path length. Only ancestors with these lengths need a lookup.
     recursive: BTreeMap<usize, usize>,
     by_seat: BySeat,
-    /// Paths of connections that are gone, and not forgotten yet.
+    /// The watched paths of closed connections that have not been removed yet.
     left: Vec<(ConnId, Paths)>,
 }
 
-/// Which paths a connection watches, by its slot: thousands are forgotten at once, without a search for each.
+/// Each connection's watched paths. Indexed by slot, so that an event for thousands of watchers needs no search for each.
 #[derive(Debug, Default)]
 struct BySeat {
     slots: Vec<(u32, Paths)>,
-    /// Slots with any.
+    /// The number of slots that have paths.
     count: usize,
 }
 
@@ -97,7 +97,7 @@ impl Paths {
         }
     }
 
-    /// True: none is left.
+    /// Removes a path. Returns true if none remain.
     fn remove(&mut self, path: &[u8]) -> bool {
         match self {
             Paths::None => return true,
@@ -144,7 +144,7 @@ impl BySeat {
         own.insert(path);
     }
 
-    /// All of a connection's.
+    /// Takes all paths of a connection.
     fn take(&mut self, conn: ConnId) -> Option<Paths> {
         let (generation, own) = self.slots.get_mut(conn.slot as usize)?;
         if *generation != conn.generation || matches!(own, Paths::None) {
@@ -180,7 +180,7 @@ impl Watchers {
         }
     }
 
-    /// Sets the modes of a connection; true if nobody is left.
+    /// Sets a connection's modes. Returns true if no watchers remain.
     fn set(&mut self, conn: ConnId, modes: u8) -> bool {
         match self {
             Watchers::One(one, old) if *one == conn => {
@@ -204,7 +204,8 @@ impl Watchers {
         }
     }
 
-    /// Calls `f` for each; registrations for one time are used up: true for whom none is left. False: nobody is left.
+    /// Consumes the one-time watches. Calls `f` with each connection and whether it has no modes left. Returns false if no
+    /// watchers remain.
     fn spend(&mut self, mut f: impl FnMut(ConnId, bool)) -> bool {
         match self {
             Watchers::One(conn, modes) => {
@@ -212,7 +213,7 @@ impl Watchers {
                 f(*conn, *modes == 0);
                 *modes != 0
             }
-            // Usually all go: without a search and a new balance for each.
+            // Usually all watches are one-time. Dropping the whole map avoids rebalancing it for each.
             Watchers::Many(many) if many.values().all(|modes| *modes == mode::ONCE) => {
                 std::mem::take(many).into_keys().for_each(|conn| f(conn, true));
                 false
@@ -280,8 +281,8 @@ impl Watches {
         })
     }
 
-    /// Of the data table, which is all that the reference shows: watches, connections that have any, paths. The
-    /// connections are an upper bound: those that watch children only are among them.
+    /// The numbers of data watches, watching connections and watched paths. ZooKeeper reports only the data table, but this count
+    /// of connections includes those that have only child watches.
     pub fn breadth(&self) -> (usize, usize, usize) {
         (self.data.count, self.by_seat.count, self.data.paths.len())
     }
@@ -318,7 +319,7 @@ impl Watches {
         table.count -= usize::from(modes == 0);
         if modes != 0 {
             let known = self.by_seat.get(conn).and_then(|own| own.shared(path));
-            // One copy of a path for all who watch it.
+            // All watchers of a path share one copy of it.
             let known = known.or_else(|| table.paths.get_key_value(path).map(|(shared, _)| shared));
             let shared: Arc<[u8]> = known.cloned().unwrap_or_else(|| path.into());
             self.by_seat.insert(conn, shared.clone());
@@ -330,29 +331,29 @@ impl Watches {
         }
     }
 
-    /// Adds a way of watching to those that the connection has.
+    /// Adds modes to a connection's watch on a path.
     pub fn add(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) {
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
 
-    /// True: the connection watched in one of these ways.
+    /// Removes modes. Returns true if the connection had any of them.
     pub fn remove(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) -> bool {
         let old = self.modes(kind, path, conn);
         self.set(kind, path, conn, old & !modes);
         old & modes != 0
     }
 
-    /// The connection is gone. Its watches go with `forget_on`: there may be thousands.
+    /// Queues a closed connection's watches for gradual removal by `forget_on`, because there may be thousands.
     pub fn forget(&mut self, conn: ConnId) {
         self.left.extend(self.by_seat.take(conn).map(|own| (conn, own)));
     }
 
-    /// There is something to be forgotten.
+    /// Whether `forget_on` has work to do.
     pub fn has_left(&self) -> bool {
         !self.left.is_empty()
     }
 
-    /// Forgets one path of a connection that is gone.
+    /// Removes one watched path of a closed connection.
     pub fn forget_on(&mut self) {
         let Some((conn, own)) = self.left.last_mut() else { return };
         let conn = *conn;
@@ -365,8 +366,7 @@ impl Watches {
         }
     }
 
-    /// Who is to be told of a change at `path`: appended to `told`, each once. Registrations for one time are
-    /// used up.
+    /// Appends each connection that must be notified of a change at `path` to `told`, once. Consumes one-time watches.
     pub fn fire(&mut self, kind: Kind, path: &[u8], told: &mut Vec<ConnId>) {
         let start = told.len();
         let (table, other) = match kind {
@@ -374,7 +374,7 @@ impl Watches {
             Kind::Child => (&mut self.child, &self.data),
         };
         if let Some(watchers) = table.paths.get_mut(path) {
-            // Thousands may wait for the same change: each is told and forgotten in one pass.
+            // Collect and remove the watchers in one pass, because there may be thousands.
             let elsewhere = other.paths.get(path);
             let (by_seat, mut spent) = (&mut self.by_seat, 0);
             let is_left = watchers.spend(|conn, is_spent| {
@@ -414,14 +414,14 @@ impl Watches {
         }
     }
 
-    /// By connection: the paths that it watches in the data table.
+    /// Each connection with the paths that it watches in the data table.
     pub fn by_seat(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
         self.by_seat.iter().filter(|(_, own)| !matches!(own, Paths::None)).map(move |(conn, own)| {
             (conn, own.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
         })
     }
 
-    /// By path of the data table: the connections that watch it.
+    /// Each path in the data table with the connections that watch it.
     pub fn by_path(&self) -> impl Iterator<Item = (&[u8], Vec<ConnId>)> {
         self.data.paths.iter().map(|(path, watchers)| {
             let mut conns = Vec::new();
@@ -461,7 +461,7 @@ mod tests {
         assert!(watches.is_empty() && watches.by_seat.count == 0 && watches.data.paths.is_empty());
     }
 
-    /// Against a plain list of registrations, by chance.
+    /// Compares random operations with a plain list of registrations.
     #[test]
     fn tables_agree_with_a_list() {
         let mut rng = quorate_base::Rng::new(5);

@@ -1,21 +1,21 @@
-//! Frames, handshake, headers and events of ZooKeeper's protocol. The records of operations are the realm's.
+//! Frames, handshakes, headers and events of the ZooKeeper protocol. The tree realm encodes the records of operations.
 
 use quorate_realms::tree::jute::{self, Reader, Write};
 
-/// Bytes of a frame's body at most, unless the operator says otherwise: the reference's limit.
+/// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const FRAME_MAX: u32 = 0xf_ffff;
 
-/// The most that an operator may allow: a batch holds it, with what the server writes in front of a request.
+/// The highest configurable limit. A request of this size, with the server's prefix, still fits into a batch.
 pub const FRAME_LIMIT: u32 = (2 << 20) - (16 << 10);
 
-/// Numbers of requests with a meaning of their own.
+/// Reserved request ids.
 pub mod xid {
     pub const EVENT: i32 = -1;
     pub const PING: i32 = -2;
     pub const AUTH: i32 = -4;
 }
 
-/// Why bytes are no frame. The connection is closed without a word.
+/// An invalid frame length. The door closes the connection without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a frame of {length} bytes, the limit is {max}")]
 pub struct BadLength {
@@ -23,7 +23,7 @@ pub struct BadLength {
     pub max: u32,
 }
 
-/// The body of the first frame and the bytes that it takes. `Ok(None)`: it is not all there.
+/// Returns the first frame's body and total size, or `Ok(None)` if the frame is incomplete.
 pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadLength> {
     let Some((head, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
     let length = i32::from_be_bytes(*head);
@@ -33,7 +33,7 @@ pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadL
     Ok(rest.get(..length as usize).map(|body| (body, 4 + length as usize)))
 }
 
-/// Bytes of the first frame, as far as is known.
+/// The size of the first frame, or 4 if its length field is incomplete.
 pub fn frame_size(input: &[u8]) -> usize {
     match input.split_first_chunk::<4>() {
         Some((head, _)) => 4 + i32::from_be_bytes(*head).max(0) as usize,
@@ -41,7 +41,7 @@ pub fn frame_size(input: &[u8]) -> usize {
     }
 }
 
-/// What every request begins with.
+/// The header of every request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub xid: i32,
@@ -49,7 +49,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// The head, and the record behind it.
+    /// Splits a frame's body into header and record.
     pub fn split(body: &[u8]) -> jute::Result<(Head, &[u8])> {
         let mut reader = Reader::new(body);
         let head = Head { xid: reader.i32()?, code: reader.i32()? };
@@ -64,7 +64,7 @@ pub struct Connect<'a> {
     pub timeout_ms: i32,
     pub session: u64,
     pub password: Option<&'a [u8]>,
-    /// `None`: an old client, which does not want to read the byte either.
+    /// `None` for an old client, which does not expect this flag in the response either.
     pub read_only: Option<bool>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> Connect<'a> {
     }
 }
 
-/// The answer to a handshake. A session that is gone is told by nothing but zeros.
+/// Writes a handshake response. A response of all zeros means that the session has expired.
 pub fn write_connected(out: &mut Vec<u8>, timeout_ms: i32, session: u64, password: &[u8; 16], flag: bool) {
     framed(out, |out| {
         out.put_i32(0);
@@ -95,7 +95,7 @@ pub fn write_connected(out: &mut Vec<u8>, timeout_ms: i32, session: u64, passwor
     });
 }
 
-/// Writes a frame's length before what `body` appends.
+/// Writes a frame: a length prefix, followed by the bytes that `body` appends.
 pub fn framed(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.put_i32(0);
@@ -117,7 +117,7 @@ pub fn write_head(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32) {
     out.put_i32(err);
 }
 
-/// A watch's event; `zxid` is -1 for what a returning client has missed.
+/// Writes a watch event. `zxid` is -1 for a change that the client missed while it was disconnected.
 pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
     const CONNECTED: i32 = 3;
     framed(out, |out| {
@@ -130,8 +130,7 @@ pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
     });
 }
 
-/// The password of a session, as the reference derives it, so that clients of an imported ensemble come back
-/// with the one that they have.
+/// Derives a session's password as ZooKeeper does, so that clients can resume their sessions after an import.
 pub fn password(session: u64) -> [u8; 16] {
     const MULTIPLIER: u64 = 0x5_deec_e66d;
     const MASK: u64 = (1 << 48) - 1;

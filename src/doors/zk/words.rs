@@ -1,18 +1,17 @@
-//! The four-letter words, in the reference's formats. A connection that begins with one gets text and is closed.
+//! The four-letter words, in ZooKeeper's formats. A connection that starts with one receives text and is closed.
 //!
-//! All numbers and connections are the node's; `wchc` and `wchp` list the watches of the lane that was asked.
+//! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own lane.
 
 use std::fmt::Write;
 
 use super::Zk;
 use super::board::{Board, Mode};
 
-/// What clients and tools take for the server's version: the protocol followed, then our own. The date is there
-/// because tools look for one.
+/// The reported version: the ZooKeeper release that the door imitates, then quorate's. Some tools require the date.
 pub const VERSION: &str =
     concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
-/// Said to whoever asks a node that no leader serves.
+/// The response of a node that has no leader.
 pub const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
 
 macro_rules! words {
@@ -114,12 +113,12 @@ pub fn at_once(word: Word, door: &Zk, serving: bool) -> Option<String> {
     Some(text)
 }
 
-/// The text of a word that asked the realm.
+/// Writes the response to a word that needed data from the realm.
 pub fn answer(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) {
     let fact = |at: usize| {
         body.get(at * 8..at * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
-    // The reference counts the root twice.
+    // ZooKeeper counts the root twice.
     let (nodes, ephemerals, bytes, sessions) = (fact(0) + 1, fact(1), fact(2), fact(3));
     let mut text = String::new();
     match word {
@@ -176,12 +175,13 @@ fn server(board: &Board, zxid: u64, nodes: u64, text: &mut String) {
     }
 }
 
-/// Four digits at most, one at least, as the reference shows means.
+/// Rounds a mean to four decimal places, as ZooKeeper does.
 pub fn rounded(mean: f64) -> serde_json::Value {
     serde_json::json!((mean * 10_000.0).round() / 10_000.0)
 }
 
-/// What `mntr` shows, by the reference's names and mostly in its order. `facts`: nodes, ephemerals, bytes, sessions.
+/// The values for `mntr`, with ZooKeeper's names and mostly in its order. `facts` holds the counts of znodes, ephemeral znodes,
+/// bytes and sessions.
 pub fn monitor(board: &Board, facts: [u64; 4], now_ms: u64) -> Vec<(&'static str, serde_json::Value)> {
     let [nodes, ephemerals, bytes, sessions] = facts;
     let (mean, most) = board.latency_ms();

@@ -1,10 +1,11 @@
-//! Watches over the keys of the `kv` realm, for every door that has them: what is left to a protocol is its words.
+//! Watches on the keys of the `kv` realm, shared by all doors that offer them. A door only encodes the messages.
 //!
-//! A watch first catches up: it asks for history, slice by slice, until a slice ends at the state's own revision.
-//! Answers and changes come on one lane in the order of the state, so from that answer on the changes are what
-//! follows, without a gap and without a repetition. Where changes do not tell, being too many
-//! at once, every live watch asks for history once more. A live watch whose client does not read is told nothing more:
-//! it goes on from history when that has read what is there, or ends if history has been compacted by then.
+//! A watch first catches up: it reads history in slices until a slice ends at the state's current revision. It is then *live* and
+//! follows the stream of changes. Answers and changes arrive on one lane in the order of the state, so the switch neither loses
+//! nor repeats an event. If a revision has too many events for the stream, every live watch reads it from history.
+//!
+//! A live watch is suspended while its client does not read. It later resumes from history, or ends if that history has been
+//! compacted.
 
 mod ranges;
 mod told;
@@ -22,73 +23,73 @@ pub use told::{Events, Slice};
 
 use crate::{Crowd, Cx, Level};
 
-/// Output that waits for a client above which its watches add no more.
+/// Watches are suspended while their connection has more unsent bytes than this.
 pub const UNREAD_MAX: usize = 128 << 10;
 
-/// Watches of one lane, and of one connection.
+/// The most watches per lane. `WATCHES_EACH` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 pub const WATCHES_EACH: usize = 10_000;
 
-/// Slices of history under way at once for one connection: each may be as large as an answer can be.
+/// The most pending history reads per connection. Each can produce an answer of the maximum size.
 const HISTORIES_MAX: u32 = 8;
 
-/// Reads whose tokens have this bit are those of watches: their answers go to `Watches::on_answer`.
+/// The token bit of reads that watches issue. Pass their answers to `Watches::on_answer`.
 pub const OURS: u64 = 1 << 63;
-/// Of those: it asks what revision now is.
+/// An additional token bit for the read that fetches the current revision.
 const NOW: u64 = 1 << 62;
 
-/// A session whose client watches. Its watches have numbers of its own choice, below 2^62.
+/// A session that supports watches. It chooses their numbers, which must be below 2^62.
 pub trait Watcher: Sized {
-    /// Every watch asks first what revision now is, also one that begins in the past.
+    /// If true, every watch first reads the current revision, even one that starts in the past.
     const ASKS_NOW: bool;
 
     fn watching(&mut self) -> &mut Watching;
 
-    /// The client has not read enough of what it was told for more to make sense.
+    /// Whether the client has so much unread output that this watch must be suspended.
     fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool;
 
-    /// Appends an event as it goes out, once for all who are told. What it replaced comes last, and the length in front
-    /// of that is returned: not everybody wants it.
+    /// Appends an event in wire format, once for all watchers. The previous value must come last. Returns the length without it,
+    /// for watchers that have not requested it.
     fn encode(event: &Record<'_>, before: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
 
-    /// The watch stands, and tells what happens from revision `next` on. `now`: the state's revision, if that was asked.
+    /// Confirms a new watch that starts at revision `next`. `now` is the current revision, if it was read.
     fn say_opened(&mut self, cx: &mut Cx<'_>, number: u64, next: u64, now: Option<u64>);
 
-    /// What one revision has changed.
+    /// Sends the events of one revision.
     fn say_events(&mut self, cx: &mut Cx<'_>, number: u64, revision: u64, events: Events<'_>);
 
-    /// What happened before it was live.
+    /// Sends a slice of history to a watch that is catching up.
     fn say_history(&mut self, cx: &mut Cx<'_>, number: u64, slice: &Slice<'_>);
 
-    /// The watch is no more: the realm refused to go on, or (`None`) no quorum confirmed what revision is now. Events below
-    /// `next` have been told.
+    /// Reports the end of a watch. `why` is the realm's error, or `None` if no quorum confirmed the current revision. All events
+    /// below revision `next` have been sent.
     fn say_ended(&mut self, cx: &mut Cx<'_>, number: u64, why: Option<Status>, next: u64);
 }
 
 /// The watches of one connection.
 #[derive(Debug, Default)]
 pub struct Watching {
-    /// By number.
+    /// Sorted by watch number.
     all: Vec<(u64, Handle)>,
-    /// Slices of history under way.
+    /// The number of pending history reads.
     histories: u32,
-    /// Watches that go on when the client has read what lies in front of them, or others' histories have come.
+    /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
     waiting: VecDeque<u64>,
 }
 
-/// What a client wants to be told of.
+/// The parameters of a new watch.
 #[derive(Clone, Copy, Debug)]
 pub struct Want<'a> {
     pub key: &'a [u8],
-    /// As `ops::Delete` has it.
+    /// The end of the range, encoded as in `ops::Delete`.
     pub end: &'a [u8],
-    /// The first revision; 0: what comes after now.
+    /// The first revision, or 0 to start after the current one.
     pub revision: u64,
-    /// Events of that revision that are known already.
+    /// The number of events of that revision to skip.
     pub sub: u32,
-    /// Also what was there before.
+    /// Include each key's previous value.
     pub before: bool,
-    /// On whose behalf; 0: nobody's.
+    /// The user whose permissions apply, or 0 for an anonymous client.
     pub user: u32,
 }
 
@@ -109,22 +110,22 @@ struct Watch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     CatchingUp,
-    /// Its client has enough to read: what comes next is not asked for yet.
+    /// Suspended until the connection has room for more output.
     Waiting,
     Live,
 }
 
-/// The watches of one lane's connections of one door.
+/// All watches of one door on one lane.
 #[derive(Debug, Default)]
 pub struct Watches {
     ranges: Ranges<Watch>,
-    /// Of the group that is being told: who is told what, the events, and how many hits are done.
+    /// The group being delivered: its matches, its encoded events, and the number of matches already sent.
     hits: Vec<Hit>,
     events: Vec<u8>,
     told: usize,
-    /// Bytes of the command's changes that lie before that group.
+    /// The offset of that group in the command's changes.
     at: usize,
-    /// What connections that are gone have left: thousands of watches may end with one.
+    /// Watches of closed connections. They are removed gradually, because one connection may have thousands.
     left: Vec<Watching>,
 }
 
@@ -137,7 +138,7 @@ impl Watching {
         self.all.is_empty()
     }
 
-    /// Where it stands, or where it would.
+    /// The watch's position in `all`, or the position at which to insert it.
     fn find(&self, number: u64) -> Result<usize, usize> {
         self.all.binary_search_by_key(&number, |(known, _)| *known)
     }
@@ -146,7 +147,7 @@ impl Watching {
         self.find(number).is_ok()
     }
 
-    /// This watch, which is marked as waiting, goes on later.
+    /// Queues a watch in `State::Waiting` to be resumed later.
     fn wait(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.waiting.push_back(number);
         cx.alarm_when_read();
@@ -162,7 +163,8 @@ impl Watches {
         self.ranges.is_empty()
     }
 
-    /// Adds a watch. `level`: how fresh "now" must be. False: there are too many, or the number is taken.
+    /// Adds a watch. `level` applies to the read of the current revision. Returns false if a limit is reached or the number is in
+    /// use.
     pub fn open<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -197,7 +199,7 @@ impl Watches {
             self.catch_up(session, cx, number, handle);
             return true;
         }
-        // Asking for history is what makes this node tell changes.
+        // Use a history query, because that also makes this node start publishing changes.
         let flags = if want.before { ops::flag::BEFORE } else { 0 };
         let (key, end) = (want.key.to_vec(), want.end.to_vec());
         let query = ops::Query::History(ops::History { key, end, flags, ..ops::History::default() }).encode();
@@ -206,14 +208,14 @@ impl Watches {
         true
     }
 
-    /// Ends a watch by its client's wish. `Some`: events below this revision have been told.
+    /// Cancels a watch. If it existed, returns the revision below which all its events have been sent.
     pub fn cancel<S: Watcher>(&mut self, session: &mut S, number: u64) -> Option<u64> {
         let watching = session.watching();
         let (_, handle) = watching.all.remove(watching.find(number).ok()?);
         self.ranges.remove(handle).map(|watch| watch.next)
     }
 
-    /// These watches' connection is gone; they are removed by and by: see `forget_some`.
+    /// Queues the watches of a closed connection for removal by `forget_some`.
     pub fn leave(&mut self, watching: &mut Watching) {
         if !watching.is_empty() {
             self.left.push(std::mem::take(watching));
@@ -224,7 +226,7 @@ impl Watches {
         !self.left.is_empty()
     }
 
-    /// Removes one watch that was left.
+    /// Removes one watch of a closed connection.
     pub fn forget_some(&mut self) {
         let Some(gone) = self.left.last_mut() else { return };
         match gone.all.pop() {
@@ -233,7 +235,7 @@ impl Watches {
         }
     }
 
-    /// This watch has been told all up to a revision, and what comes next will be told as it happens.
+    /// Whether this watch has caught up, so that it receives the changes after `revision` as they happen.
     pub fn is_live(&self, watching: &Watching, number: u64, revision: u64) -> bool {
         let handle = watching.find(number).ok().map(|at| watching.all[at].1);
         handle
@@ -241,7 +243,7 @@ impl Watches {
             .is_some_and(|watch| watch.state == State::Live && watch.next <= revision + 1)
     }
 
-    /// Asks for the next slice of a watch's history, unless the client has enough to read already.
+    /// Reads the next slice of a watch's history, or suspends the watch if the connection has no room.
     fn catch_up<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, number: u64, handle: Handle) {
         if session.watching().histories >= HISTORIES_MAX || session.is_full(cx, number) {
             self.watch(handle).state = State::Waiting;
@@ -253,7 +255,7 @@ impl Watches {
         cx.read(RealmId::Kv, Level::Local, OURS | number, |out| out.extend_from_slice(&query));
     }
 
-    /// The query for its next slice.
+    /// The query for a watch's next slice of history.
     fn history(&self, handle: Handle) -> Vec<u8> {
         let (key, end) = self.ranges.range(handle).expect("a session's watch is open");
         let watch = self.ranges.at(handle).expect("a session's watch is open");
@@ -271,8 +273,8 @@ impl Watches {
         self.ranges.at_mut(handle).expect("a session's watch is open")
     }
 
-    /// Those that have waited longest go on, as far as there is room for what they have to say. To be called whenever
-    /// the client may have read something.
+    /// Resumes suspended watches, oldest first, while the connection has room. Call this whenever the client may have read some
+    /// output.
     pub fn go_on<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         for _ in 0..session.watching().waiting.len() {
             if session.watching().histories >= HISTORIES_MAX {
@@ -297,7 +299,7 @@ impl Watches {
         }
     }
 
-    /// The answer to a read that the watches have asked: its token has the bit `OURS`.
+    /// Handles the answer to a read whose token has the bit `OURS`.
     pub fn on_answer<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -323,7 +325,7 @@ impl Watches {
         self.go_on(session, cx);
     }
 
-    /// What revision the state had when the watch asked: it begins behind it, unless it wants what came before.
+    /// Handles the answer with the current revision. A watch without a start revision starts after it.
     fn on_now<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -341,7 +343,7 @@ impl Watches {
         Ok(())
     }
 
-    /// The state was at this revision: from there on changes tell, or history does first.
+    /// Makes the watch live if it has passed `revision`, the state's revision at the last answer. Otherwise reads more history.
     fn follow<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
         let watch = self.watch(handle);
         if watch.next > revision || (watch.next > 1 && planted::is(Bug::LiveTooSoon)) {
@@ -363,20 +365,21 @@ impl Watches {
         let found = told::reply(answer);
         if found == Err(Status::FutureRevision) {
             watch.say_opened(session, cx, None);
-            watch.state = State::Live; // Nothing of it has happened yet.
+            watch.state = State::Live; // The watch starts in the future.
             return Ok(());
         }
         let Reply { revision, body, .. } = found?;
         let slice = Slice::open(body, revision).ok_or(Status::Malformed)?;
         watch.say_opened(session, cx, None);
         session.say_history(cx, watch.number, &slice);
-        // A watch may begin in the future: what comes before that is not for it.
+        // Never move a watch back before its start revision, which may be in the future.
         (watch.next, watch.sub) = (watch.next.max(slice.next), slice.sub);
         self.follow(session, cx, handle, revision);
         Ok(())
     }
 
-    /// One command's changes: every group is one revision, and goes to each watch at once. False: call it again.
+    /// Delivers one command's changes. Each group is one revision and goes to each watch in one piece. Returns false if it must
+    /// be called again.
     pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], crowd: &mut impl Crowd<S>) -> bool {
         if self.ranges.is_empty() {
             (self.at, self.told) = (0, 0);
@@ -415,7 +418,7 @@ impl Watches {
         true
     }
 
-    /// The state was replaced: what lies between was told to nobody, and history knows it.
+    /// After a snapshot has replaced the state, makes all live watches read the skipped changes from history.
     pub fn on_jump<S: Watcher>(&mut self, crowd: &mut impl Crowd<S>) {
         if planted::is(Bug::JumpUntold) {
             return;
@@ -424,18 +427,18 @@ impl Watches {
         all.into_iter().for_each(|(handle, next)| self.look_up(handle, next, crowd));
     }
 
-    /// A live watch asks for history from this revision on.
+    /// Switches a live watch back to reading history, starting at `revision`.
     fn look_up<S: Watcher>(&mut self, handle: Handle, revision: u64, crowd: &mut impl Crowd<S>) {
         let watch = self.watch(handle);
         if watch.state != State::Live || revision < watch.next {
-            return; // It is on its way there already, or begins later.
+            return; // The watch is already catching up, or starts later.
         }
         (watch.state, watch.next, watch.sub) = (State::CatchingUp, revision, 0);
         let (conn, number) = (watch.conn, watch.number);
         crowd.visit(conn, |session, cx| self.catch_up(session, cx, number, handle));
     }
 
-    /// Sorted by connection and watch; for each of them in the order of events.
+    /// Matches a group's events against the watches. Sorts the hits by connection, watch and event.
     fn find_hits<S: Watcher>(&mut self, group: &Group<'_>) {
         self.hits.clear();
         self.events.clear();
@@ -459,7 +462,7 @@ impl Watches {
     }
 
     fn tell<S: Watcher>(&mut self, revision: u64, run: &[Hit], events: &[u8], crowd: &mut impl Crowd<S>) {
-        // Between two turns it may have been closed, and another opened in its place.
+        // Since the last turn, the watch may have been closed and its handle reused.
         let watch = self.ranges.at_mut(run[0].handle);
         let Some(watch) = watch.filter(|watch| watch.is_told(revision)) else { return };
         crowd.visit(watch.conn, |session: &mut S, cx| {
@@ -474,12 +477,12 @@ impl Watches {
 }
 
 impl Watch {
-    /// Changes carry it on, and this is the next.
+    /// Whether the watch is live and still needs this revision.
     fn is_told(&self, revision: u64) -> bool {
         self.state == State::Live && revision >= self.next
     }
 
-    /// The reply to the request, before any event.
+    /// Confirms the watch once, before its first event.
     fn say_opened<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, now: Option<u64>) {
         if !std::mem::replace(&mut self.opened, true) {
             session.say_opened(cx, self.number, self.next, now);

@@ -1,12 +1,12 @@
-//! Ranges of keys and who watches them: finds every range that holds a key in O(log n + found).
+//! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
 //!
-//! A treap ordered by where ranges begin, in which each node knows the range of its subtree that ends last; a
-//! subtree whose last end lies before the key is not entered. Kept in one vector, without hashing: the order of
-//! visits is the same in every run.
+//! The tree is a treap ordered by range start. Each node records the range with the greatest end in its subtree, so a search can
+//! skip subtrees that end before the key. The nodes live in one vector and nothing is hashed, so the order of visits is
+//! deterministic.
 
 use quorate_base::Rng;
 
-/// Names a range in the set, until it is removed.
+/// Identifies a range until it is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(u32);
 
@@ -23,9 +23,9 @@ pub struct Ranges<T> {
 #[derive(Debug)]
 struct Node<T> {
     start: Box<[u8]>,
-    /// Exclusive; `None`: no end.
+    /// The exclusive end, or `None` if unbounded.
     end: Option<Box<[u8]>>,
-    /// `None`: a free node.
+    /// `None` if the node is free.
     value: Option<T>,
     priority: u64,
     left: u32,
@@ -38,7 +38,7 @@ const NONE: u32 = u32::MAX;
 
 impl<T> Default for Ranges<T> {
     fn default() -> Ranges<T> {
-        // The seed decides only the shape of the tree, which nobody can see.
+        // The seed affects only the shape of the tree, not the results.
         Ranges { nodes: Vec::new(), free: Vec::new(), root: NONE, len: 0, priorities: Rng::new(0) }
     }
 }
@@ -52,7 +52,7 @@ impl<T> Ranges<T> {
         self.len == 0
     }
 
-    /// Adds `start..end` (`None`: from `start` on). Equal ranges may stand in it side by side.
+    /// Adds `start..end`, or `start..` if `end` is `None`. Duplicate ranges are allowed.
     pub fn insert(&mut self, start: &[u8], end: Option<&[u8]>, value: T) -> Handle {
         let node = Node {
             start: start.into(),
@@ -81,7 +81,7 @@ impl<T> Ranges<T> {
         Handle(at)
     }
 
-    /// `None`: it is not there (any more).
+    /// Removes a range and returns its value, if it exists.
     pub fn remove(&mut self, handle: Handle) -> Option<T> {
         let value = self.nodes.get_mut(handle.0 as usize)?.value.take()?;
         self.root = self.without(self.root, handle.0);
@@ -100,7 +100,7 @@ impl<T> Ranges<T> {
         self.nodes.get_mut(handle.0 as usize)?.value.as_mut()
     }
 
-    /// Where it begins and ends.
+    /// The start and end of a range.
     pub fn range(&self, handle: Handle) -> Option<(&[u8], Option<&[u8]>)> {
         let node = self.nodes.get(handle.0 as usize).filter(|node| node.value.is_some())?;
         Some((&node.start, node.end.as_deref()))
@@ -134,12 +134,12 @@ impl<T> Ranges<T> {
         }
     }
 
-    /// Whether `a` stands before `b`.
+    /// Whether `a` sorts before `b`.
     fn before(&self, a: u32, b: u32) -> bool {
         (&self.nodes[a as usize].start, a) < (&self.nodes[b as usize].start, b)
     }
 
-    /// Recomputes what `at` knows of its subtree.
+    /// Recomputes `last` for the node `at`.
     fn mend(&mut self, at: u32) {
         let node = &self.nodes[at as usize];
         let mut last = at;
@@ -154,7 +154,7 @@ impl<T> Ranges<T> {
         self.nodes[at as usize].last = last;
     }
 
-    /// The subtree's nodes before `pivot`, and the others.
+    /// Splits a subtree into the nodes before `pivot` and the rest.
     fn split(&mut self, at: u32, pivot: u32) -> (u32, u32) {
         if at == NONE {
             return (NONE, NONE);
@@ -172,7 +172,7 @@ impl<T> Ranges<T> {
         }
     }
 
-    /// One tree of two, of which all of `left` stands before all of `right`.
+    /// Joins two trees. All nodes of `left` must sort before those of `right`.
     fn merge(&mut self, left: u32, right: u32) -> u32 {
         if left == NONE || right == NONE {
             return if left == NONE { right } else { left };

@@ -1,4 +1,4 @@
-//! What watchers are told, as it lies there for all of them.
+//! Views of the encoded events and history slices that are sent to watchers.
 
 use quorate_base::ConnId;
 use quorate_realms::kv::ops::Group;
@@ -6,17 +6,17 @@ use quorate_realms::reply::{Reply, Status};
 
 use super::Handle;
 
-/// One of a group's events, for one watch. Those of a connection lie together: they go out as one.
+/// A match of one event with one watch. Hits sort by connection first, so that each connection's events are sent together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Hit {
     pub conn: ConnId,
     pub handle: Handle,
-    /// Where it begins, and where it ends without and with what it replaced.
+    /// Offsets of the encoded event: its start, its end without the previous value, and its end with that value.
     pub bytes: [u32; 3],
     pub deletion: bool,
 }
 
-/// What one revision means to one watch, in the words of its protocol.
+/// One revision's events for one watch, in the door's wire format.
 #[derive(Clone, Copy, Debug)]
 pub struct Events<'a> {
     hits: &'a [Hit],
@@ -51,11 +51,11 @@ impl<'a> Events<'a> {
 /// A part of history.
 #[derive(Clone, Copy, Debug)]
 pub struct Slice<'a> {
-    /// Groups, end to end, for one watch alone.
+    /// Consecutive groups of events, filtered for one watch.
     pub groups: &'a [u8],
     /// The state's revision.
     pub revision: u64,
-    /// Where the next slice begins: so many events of that revision are in this one.
+    /// The revision at which the next slice starts. `sub` events of that revision have already been returned.
     pub next: u64,
     pub sub: u32,
 }
@@ -73,7 +73,7 @@ impl<'a> Slice<'a> {
     }
 }
 
-/// The realm's reply, if it is one and no refusal.
+/// Parses the realm's reply and turns any status other than `Ok` into an error.
 pub(super) fn reply(mut answer: &[u8]) -> Result<Reply<'_>, Status> {
     match Reply::take(&mut answer) {
         Some(reply) if reply.status == Status::Ok => Ok(reply),

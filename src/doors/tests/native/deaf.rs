@@ -20,7 +20,7 @@ fn say(world: &mut World, conn: ConnId, ask: Ask, request: u64, body: &[u8]) {
     while world.turn() | world.apply() {}
 }
 
-/// It once had four megabytes gathered for it, and was ended then.
+/// Regression: the server buffered four megabytes for such a watcher and then disconnected it.
 #[test]
 fn a_watcher_that_does_not_read_is_told_the_rest_when_it_does() {
     const PUTS: u64 = 2_000;
@@ -46,7 +46,7 @@ fn a_watcher_that_does_not_read_is_told_the_rest_when_it_does() {
     assert_eq!(revisions, (2..2 + PUTS).collect::<Vec<_>>());
 }
 
-/// Clients that asked for thousands of lists and read none kept their servers busy for seconds, and others waited.
+/// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
 fn few_lists_are_made_for_a_client_at_a_time() {
     let mut world = World::new(Bounds::default());

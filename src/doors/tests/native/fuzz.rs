@@ -1,4 +1,4 @@
-//! Seeded: bytes that no client sends, and clients that do everything at any time.
+//! Seeded random tests with malformed input and with arbitrary sequences of valid requests.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ fn history(key: &[u8], revision: u64) -> Vec<u8> {
     rkyv::to_bytes::<rkyv::rancor::Failure>(&history).unwrap().into_vec()
 }
 
-/// A client with an exactly-once session, and what it knows.
+/// A client with an exactly-once session.
 #[derive(Default)]
 struct Client {
     conn: Option<ConnId>,
@@ -81,11 +81,11 @@ struct Client {
     /// Number of the last write, and of the last other request.
     write: u64,
     other: u64,
-    /// Without an answer, by number: what to send again, if anything.
+    /// Pending requests by number, each with the frame to resend if it is retried.
     open: BTreeMap<u64, Option<Vec<u8>>>,
-    /// Key that only this client writes, and how often it did so.
+    /// The number of puts to the key that only this client writes.
     puts: u64,
-    /// Events of its watch by revision: the key's version.
+    /// The number of the client's watch. `seen` has the revisions of its events.
     watch: Option<u64>,
     seen: Vec<(u64, u64)>,
     from: u64,
@@ -158,8 +158,8 @@ impl Client {
     }
 }
 
-/// Each client puts its own key and counts; connections break at any time. In the end the key's version is the
-/// count: nothing was lost, nothing was done twice. A watch has seen every revision once, in order.
+/// Each client counts the puts to its own key while connections break at random. The key's final version must equal that count.
+/// Each watch must see every revision once, in order.
 #[test]
 fn everything_is_done_once_and_told_once() {
     for seed in 0..150 {

@@ -1,4 +1,4 @@
-//! The native door within a real edge stage, before real realms, without a log between them.
+//! Tests of the native door with a real edge stage and real realms, but without a log.
 
 mod deaf;
 mod fuzz;

@@ -18,7 +18,7 @@ fn greet(w: &mut World, slot: u32) -> ConnId {
     conn
 }
 
-/// Asks for so many sessions that live for a day. Each takes the place of the last one on its connection.
+/// Opens `count` sessions with a TTL of one day. Each replaces the previous one as the connection's session.
 fn open(w: &mut World, conn: ConnId, count: u32) {
     let open = Open { window: 1, ttl_ms: TTL_MS_MAX }.encode();
     let mut out = Vec::new();
@@ -31,7 +31,7 @@ fn ended(w: &World) -> usize {
     w.logged.iter().filter(|line| line.contains("realm 0 kind 5")).count()
 }
 
-/// One client could take all sessions that a cluster has, each for a day.
+/// Regression: one client could occupy all of a cluster's sessions for a day.
 #[test]
 fn a_new_session_ends_the_one_that_was_unused_for_longest() {
     let mut w = World::new(Bounds::default());
@@ -46,7 +46,7 @@ fn a_new_session_ends_the_one_that_was_unused_for_longest() {
     assert!(replies.iter().all(|(head, _)| head.kind == Say::Reply as u8));
     assert_eq!((replies.len(), ended(&w)), (SESSIONS_MAX as usize + 50, 51));
 
-    // The first client's is older than all of them, and in use.
+    // The first client's session is the oldest, but survives because it is in use.
     let close = 1u64.to_le_bytes();
     let mut out = Vec::new();
     w.frames(first);
@@ -67,7 +67,7 @@ fn sessions_that_are_being_opened_count() {
     assert_eq!(refused, 5);
 }
 
-/// No client knows its number, so it would stay unused until it expires.
+/// No client knows the session's id, so it would otherwise stay unused until it expires.
 #[test]
 fn a_session_whose_client_is_gone_before_it_is_there_is_ended() {
     let mut w = World::new(Bounds::default());

@@ -1,5 +1,5 @@
-//! Conversations as text: what a client says, what goes into the log, what comes back. `TALKS=write` writes down
-//! what happens now; the difference is then to be read like code.
+//! Data-driven tests. Each file lists client requests with the expected log commands and responses. `TALKS=write` rewrites the
+//! expectations. Review the resulting diff like code.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -37,7 +37,7 @@ fn talks_go_as_written() {
             held: false,
         };
         let mut now = String::new();
-        // Lines of what happened are dropped and made anew.
+        // Drop the indented result lines and generate them again.
         for line in text.lines().filter(|line| !line.starts_with("  ")) {
             now += line;
             now += "\n";

@@ -1,4 +1,4 @@
-//! Bad input, case by case: the answer that it is due, and nobody else disturbed.
+//! Tests that each kind of bad input gets the right response and does not affect other clients.
 
 use quorate_doors::watch::UNREAD_MAX;
 use quorate_doors::zk::wire;
@@ -8,7 +8,8 @@ use quorate_realms::tree::ops::{code, op};
 
 use super::talks::{Client, bench, connect_frame, create, frames, number, path, read, set};
 
-/// One request of a fresh session: the error answered, and whether the connection ended. A second session works on.
+/// Sends one request in a new session. Returns the error code and whether the connection closed. Checks that a second session
+/// still works.
 fn ask(code: i32, record: &[u8]) -> (Option<i32>, bool) {
     let mut bench = bench();
     let (mut client, mut other) = (Client::new(&mut bench), Client::new(&mut bench));
@@ -71,7 +72,7 @@ fn a_frame_may_be_as_long_as_the_references() {
 
 #[test]
 fn a_session_is_opened_once_and_before_all_else() {
-    // A request where a handshake must be: its bytes are no handshake, or one of a session that nobody has.
+    // A request in place of the handshake parses as an invalid handshake, or as one for an unknown session.
     let mut bench = bench();
     let conn = bench.connect("10.0.0.7:999".parse().unwrap());
     let mut out = Vec::new();
@@ -143,7 +144,7 @@ fn paths_that_cannot_be_are_refused() {
     for path in bad {
         let (err, closing) = ask(op::CREATE, &create_with(path, Some(acl::OPEN)));
         let shown = String::from_utf8_lossy(path);
-        // A parent that is not there is told first.
+        // A missing parent takes precedence over a bad path.
         assert!(matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !closing, "{shown}: {err:?}");
         let (err, closing) = ask(op::GET_DATA, &[&create_with(path, None)[..4 + path.len()], &[0]].concat());
         assert!((path.is_empty() || err == Some(code::NO_NODE)) && !closing, "{shown}: {err:?}");
@@ -236,7 +237,7 @@ fn a_flood_of_pings_waits_for_its_reader() {
         let (out, closing) = bench.take(client.conn);
         assert!(!closing && !out.is_empty() && out.len() <= UNREAD_MAX + 64, "{} bytes wait", out.len());
         heard += frames(&out).len();
-        bench.bytes(client.conn, &[]); // It has read, and is heard on.
+        bench.bytes(client.conn, &[]); // The door resumes once the client has read.
     }
     assert_eq!(heard, 500_000);
     assert_eq!(client.call(&mut bench, op::SET_DATA, &set("/zookeeper")).err, code::OK);
@@ -269,7 +270,7 @@ fn short_records_of_every_operation_are_marshalling_errors() {
             let (out, closing) = bench.take(client.conn);
             match frames(&out).first().map(|frame| frame.err) {
                 Some(err) => assert_eq!((err, closing), (code::MARSHALLING_ERROR, false), "{code} at {end}"),
-                // A length within it reaches beyond the frame.
+                // A length field points beyond the frame.
                 None => assert!(closing, "{code} at {end}"),
             }
         }

@@ -1,5 +1,5 @@
-//! One lane of the door with a tree behind it. Nothing happens by itself: `apply` and `answer` are the log and the
-//! state, so a test says in which order they come.
+//! A test bench with one lane of the door and a tree. A test calls `apply` to run the writes and `answer` to run the reads, so it
+//! controls their order.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub struct Bench {
     pending: PendingRequests,
     behind: ReadsAfter,
     next: u32,
-    /// Set: listings are long reads, and a turn looks at so many records for them.
+    /// If set, listings become long reads that visit this many records per turn.
     pub visits: Option<usize>,
 }
 
@@ -48,7 +48,7 @@ struct Room<'a> {
 }
 
 impl Room<'_> {
-    /// As in an edge, nothing more is told to a session that is hanging up.
+    /// Like the edge, skips a session that is closing.
     fn with<R>(&mut self, conn: ConnId, f: impl FnOnce(&mut Session, &mut Cx<'_>) -> R) -> Option<R> {
         let peer = self.connections.peers.get_mut(&conn).filter(|peer| peer.link.closing.is_none())?;
         let mut cx =
@@ -98,7 +98,7 @@ impl Bench {
         self.connect_as(from, None)
     }
 
-    /// With a certificate.
+    /// Connects with a client certificate.
     pub fn connect_as(&mut self, from: SocketAddr, by: Option<&Identity>) -> ConnId {
         let conn = ConnId { slot: self.next, generation: 1 };
         self.next += 1;
@@ -125,7 +125,7 @@ impl Bench {
         }
     }
 
-    /// Bytes from the client; what the door leaves is kept.
+    /// Delivers bytes from the client and keeps those that the door does not consume.
     pub fn bytes(&mut self, conn: ConnId, bytes: &[u8]) {
         let Some(peer) = self.connections.peers.get_mut(&conn) else { return };
         peer.rest.extend_from_slice(bytes);
@@ -141,7 +141,7 @@ impl Bench {
         self.connections.peers.get_mut(&conn).expect("it is there").rest = rest[taken.bytes..].to_vec();
     }
 
-    /// The state was replaced by a snapshot.
+    /// Notifies the door that a snapshot has replaced the state.
     pub fn jump(&mut self) {
         self.door.on_jump(&mut Room { connections: &mut self.connections, pending: &mut self.pending });
     }
@@ -152,7 +152,7 @@ impl Bench {
         room.with(conn, |session, cx| door.on_alarm(session, cx));
     }
 
-    /// Everything written so far goes through the log as one batch. True if there was anything.
+    /// Applies all pending writes as one batch. Returns whether there were any.
     pub fn apply(&mut self) -> bool {
         let (first, count, commands) = self.pending.take_commands(Vec::new());
         if count == 0 {
@@ -177,7 +177,7 @@ impl Bench {
         true
     }
 
-    /// Changes first, then outcomes.
+    /// Delivers the changes and then the outcomes.
     fn hand_out(&mut self, outcomes: &mut Vec<(u64, Effects)>) {
         let mut room = Room { connections: &mut self.connections, pending: &mut self.pending };
         for (_, effects) in outcomes.iter().filter(|(_, effects)| !effects.changes.is_empty()) {
@@ -192,7 +192,7 @@ impl Bench {
         }
     }
 
-    /// A command from elsewhere: the leader's, or another edge's.
+    /// Applies a command from the leader or from another edge.
     pub fn command(&mut self, command: &Command<'_>) {
         let mut effects = Effects::of(true);
         self.at.index = self.at.index.next();
@@ -203,7 +203,7 @@ impl Bench {
         }
     }
 
-    /// Everything asked so far is answered, but for what waits for a write. True if there was anything.
+    /// Answers all pending reads except those that wait for a write. Returns whether there were any.
     pub fn answer(&mut self) -> bool {
         let linear = std::mem::take(&mut self.pending.linear);
         self.answer_all(&linear.items, &linear.bytes);
@@ -241,7 +241,7 @@ impl Bench {
         }
     }
 
-    /// Local reads that nobody has answered.
+    /// The number of pending local reads.
     pub fn asked(&self) -> usize {
         self.pending.local.items.len()
     }
@@ -251,7 +251,7 @@ impl Bench {
         conns.into_iter().for_each(|conn| self.offer(conn));
     }
 
-    /// Log and state until nobody wants anything.
+    /// Runs writes and reads until none are pending.
     pub fn settle(&mut self) {
         while self.apply() | self.answer() {}
         let evicted: Vec<_> = self.pending.evicted.drain(..).collect();
@@ -262,7 +262,7 @@ impl Bench {
         }
     }
 
-    /// What the leader says to the change of members that it was asked for.
+    /// Answers the pending membership change with `verdict`, and returns that change.
     pub fn leader_says(&mut self, verdict: Verdict) -> MemberChange {
         let (tag, change) = self.pending.changes.pop().expect("the leader is asked");
         let Some(Who { conn, token, .. }) = self.pending.answered(tag) else { panic!("nobody waits") };
@@ -272,19 +272,19 @@ impl Bench {
         change
     }
 
-    /// What has gathered for a client, and whether its connection ends with that.
+    /// Takes a client's output, and returns whether its connection is closing.
     pub fn take(&mut self, conn: ConnId) -> (Vec<u8>, bool) {
         let Some(peer) = self.connections.peers.get_mut(&conn) else { return (Vec::new(), true) };
         let out: Vec<u8> = std::iter::from_fn(|| peer.link.next_piece()).flatten().collect();
         (out, peer.link.closing.is_some())
     }
 
-    /// Of what waits in the session itself, how much its edge knows of.
+    /// The number of bytes that the session has reported through `Cx::keeps_back`.
     pub fn kept_back(&self, conn: ConnId) -> usize {
         self.connections.peers[&conn].link.kept_back
     }
 
-    /// One turn of what the door has to do by itself. False: nothing.
+    /// Runs one turn of the door's own work. Returns false if it has none.
     pub fn go_on(&mut self) -> bool {
         let has_work = self.door.deadline() <= self.connections.now;
         if has_work {

@@ -1,5 +1,5 @@
-//! What a real ZooKeeper answered, byte for byte, to bytes that are none of our encoder's.
-//! `tests/interop/capture.py` made the file; `..` stands for what a server makes up itself.
+//! Replays a conversation with a real ZooKeeper and compares the responses byte for byte. The requests do not come from our
+//! encoder. `tests/interop/capture.py` recorded the file, in which `..` marks a byte that differs between servers.
 
 use quorate_doors::zk::Config;
 

@@ -33,7 +33,7 @@ fn a_session_comes_into_the_log_with_its_first_ephemeral_node() {
     assert!(heard.len() == 2 && heard.iter().all(|frame| frame.err == 0), "{heard:?}");
     assert_eq!((heard[1].xid, &heard[1].body[..4]), (last, &[0, 0, 0, 1][..]));
     assert!(bench.tree.has_session(client.session));
-    // From here on it ends as any other does, and its node with it.
+    // The session now closes like a global one, which deletes its ephemeral znode.
     assert_eq!(client.call(&mut bench, op::CLOSE_SESSION, &[]).err, 0);
     let mut other = Client::new(&mut bench);
     assert_eq!(other.call(&mut bench, op::EXISTS, &read("/a/e", false)).err, code::NO_NODE);

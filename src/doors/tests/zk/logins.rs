@@ -1,4 +1,4 @@
-//! Who logs in by SASL, and what he may do from then on.
+//! Tests of SASL logins and the permissions that they grant.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ fn md5(bytes: &[u8]) -> String {
     Md5::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// As RFC 2831 puts it together, with the names that ZooKeeper's clients have.
+/// Builds an RFC 2831 response with the realm and service names of ZooKeeper clients.
 fn response(user: &str, password: &str, nonce: &str, authzid: Option<&str>) -> String {
     let secret: Vec<u8> = format!("{user}:zk-sasl-md5:{password}").chars().map(|char| char as u8).collect();
     let mut first = Md5::digest(&secret).to_vec();
@@ -44,7 +44,7 @@ fn token(reply: &Frame) -> Option<String> {
     token.map(|token| String::from_utf8(token.to_vec()).unwrap())
 }
 
-/// The answer to the second step, with the first one's nonce in what `with` makes of it.
+/// Runs both steps of a login and returns the last reply. `with` builds the response from the challenge's nonce.
 fn login(client: &mut Client, bench: &mut Bench, with: impl FnOnce(&str) -> String) -> Frame {
     let challenge = token(&client.call(bench, op::SASL, &path(""))).unwrap();
     assert!(challenge.starts_with("realm=\"zk-sasl-md5\",nonce=\""), "{challenge}");

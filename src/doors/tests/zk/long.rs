@@ -48,7 +48,7 @@ fn a_client_that_goes_takes_its_long_reads_along() {
     assert!(!bench.go_on());
 }
 
-/// Clients that asked for thousands of lists and read none kept their servers busy for seconds, and others waited.
+/// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
 fn few_lists_are_asked_for_at_a_time() {
     let mut bench = bench();

@@ -1,4 +1,4 @@
-//! A client changes the members: what the leader is asked, and when it is told that it is done.
+//! Tests of `reconfig`: the request to the leader, and the timing of the response.
 
 use quorate_base::{MemberChange, Nanos, NodeId, Verdict};
 use quorate_doors::zk::Config;
@@ -20,7 +20,7 @@ fn bench() -> Bench {
     bench
 }
 
-/// The leader puts it into the log.
+/// Applies the leader's command that updates `/zookeeper/config`.
 fn show(bench: &mut Bench, text: &str) {
     let envelope = Envelope { realm: RealmId::Tree as u8, kind: kind::CONFIG, ..Envelope::default() };
     bench.command(&Command { envelope, payload: text.as_bytes() });

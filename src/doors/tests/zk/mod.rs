@@ -1,4 +1,4 @@
-//! Conversations: bytes in, bytes out, with a tree behind the door and no log in between.
+//! Byte-level tests of the ZooKeeper door with a real tree, but without a log.
 
 mod bad;
 mod bench;

@@ -1,4 +1,4 @@
-//! Every operation that the protocol has, by everybody who can come, on a node that is for some of them only.
+//! Runs every operation, as every kind of client, on a znode with a restrictive ACL.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use super::talks::{Client, Frame, number, path, read, set};
 const SECRET: &[u8] = b"the secret";
 const PASSWORDS: [&[u8]; 2] = [b"ann:sesame", b"eve:guessed"];
 
-/// What a line of the log went into.
+/// Captures log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -30,7 +30,7 @@ impl io::Write for Log {
 }
 
 impl Log {
-    /// What `f` has logged.
+    /// Runs `f` and returns its log output.
     fn of(f: impl FnOnce()) -> String {
         let log = Log::default();
         let writer = log.clone();
@@ -41,11 +41,11 @@ impl Log {
     }
 }
 
-/// What is to come of an operation for somebody to whom the node says nothing.
+/// A request's record, and its expected result for a client without permissions.
 enum Trial {
-    /// It is refused, and the audit names this.
+    /// The request is denied, and the audit log names this target.
     Refused(Vec<u8>, &'static str),
-    /// It is no secret, or only about himself.
+    /// The request reveals only public data or data about the client itself.
     Harmless(Vec<u8>),
 }
 
@@ -56,7 +56,7 @@ fn auth_record(scheme: &[u8], shown: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Ann's alone, by password or by certificate.
+/// An ACL that admits only Ann, by password or by certificate.
 fn list() -> Vec<u8> {
     let digest = auth::digest(PASSWORDS[0]);
     let mut out = Vec::new();
@@ -90,7 +90,7 @@ fn multi(code: i32, record: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Watches of everything, by somebody who says that he has seen nothing yet.
+/// A record that restores every kind of watch on `/hers`, with a last seen zxid of 0.
 fn watches(vectors: usize) -> Vec<u8> {
     let mut out = vec![0; 8];
     for _ in 0..vectors {
@@ -128,13 +128,13 @@ fn trial(code: i32) -> Trial {
         op::CHECK_WATCHES | op::REMOVE_WATCHES => Harmless(number("/hers", 3)),
         op::GET_EPHEMERALS | op::SYNC => Harmless(path("/")),
         op::PING | op::WHO_AM_I | op::CLOSE_SESSION => Harmless(Vec::new()),
-        // Not for clients by themselves.
+        // Clients cannot send these as standalone requests.
         op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => Harmless(number("/hers", -1)),
         new => panic!("say here how {} is tried, and what is to come of it", op::name(new)),
     }
 }
 
-/// How somebody comes, what the audit calls him, and whether the node is his.
+/// A client's credentials, its name in the audit log, and whether it may access the znode.
 struct Somebody {
     subject: Option<&'static str>,
     password: Option<&'static [u8]>,
@@ -172,7 +172,7 @@ impl Somebody {
         client
     }
 
-    /// Everything that he hears of one operation, and of what its owner does with the node afterwards.
+    /// Sends one request, lets Ann change the znode, and returns all frames that this client has received.
     fn tries(&self, code: i32, record: &[u8]) -> Vec<Frame> {
         let digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".into());
         let mut bench = Bench::new(Config { super_digest: digest, ..Config::default() });
@@ -212,7 +212,7 @@ fn nobody_learns_of_a_node_that_is_not_his_and_each_refusal_is_written_down() {
             assert!(!secrets.iter().any(|secret| holds(log.as_bytes(), secret)), "{case}: {log}");
             let anyone = matches!(code, op::RECONFIG | op::SASL | op::AUTH);
             if let Some(refused) = refused.filter(|_| anyone || !who.may) {
-                // By then he has shown one more name.
+                // The auth request has added another name.
                 let more = if code == op::AUTH { " user:super" } else { "" };
                 let known_as = format!("{}{more}", who.known_as).replace("anybody user", "user");
                 let what = format!("{name} {refused}");
@@ -228,7 +228,7 @@ fn nobody_learns_of_a_node_that_is_not_his_and_each_refusal_is_written_down() {
                 assert!(heard.iter().all(|frame| frame.err != code::NO_AUTH), "{case}: {heard:?}");
                 continue;
             }
-            // One reply, or an end without a word: no events, and nothing of what is hers in it.
+            // At most one response, no events, and none of Ann's data.
             assert!(heard.len() <= 1, "{case}: {heard:?}");
             let body = heard.first().map_or(&[][..], |frame| &frame.body);
             for part in [SECRET, &hash[4..], b"hers", b"child", b"ann"] {
@@ -241,7 +241,7 @@ fn nobody_learns_of_a_node_that_is_not_his_and_each_refusal_is_written_down() {
     }
 }
 
-/// Who has seen nothing yet is told of all that he may read, and of nothing else.
+/// Restored watches report missed changes only for znodes that the client may read.
 #[test]
 fn watches_that_are_set_anew_tell_nothing_of_hidden_nodes() {
     let heard = |who: &Somebody| who.tries(op::SET_WATCHES, &watches(3)).len();

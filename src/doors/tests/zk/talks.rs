@@ -1,4 +1,4 @@
-//! What a client hears.
+//! Tests of the responses and events that a client receives.
 
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ impl Client {
         frames(&bench.take(self.conn).0)
     }
 
-    /// Sends, lets everything happen, and takes the one reply.
+    /// Sends a request, runs the bench until it is idle, and returns the only reply.
     pub fn call(&mut self, bench: &mut Bench, code: i32, record: &[u8]) -> Frame {
         let xid = self.send(bench, code, record);
         bench.settle();
@@ -182,7 +182,7 @@ fn replies_leave_in_the_order_of_requests_whatever_they_wait_for() {
     assert!(heard.windows(2).all(|two| two[0].zxid <= two[1].zxid));
 }
 
-/// A session once waited for each write before it asked to read behind it: a commit for every change of kind.
+/// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
 #[test]
 fn reads_between_writes_go_out_with_them() {
     let mut bench = bench();
@@ -341,7 +341,7 @@ fn an_address_is_counted_over_all_lanes() {
     lanes[1].end(second);
     assert!(!connect(&mut lanes[1], "10.0.0.7:4").1, "two have gone");
 
-    // And shown over all lanes.
+    // `cons` lists the connections of all lanes.
     let (asks, _) = connect(&mut lanes[0], "10.0.0.9:5");
     lanes[0].bytes(asks, b"cons");
     let shown = String::from_utf8(lanes[0].take(asks).0).unwrap();
@@ -383,8 +383,8 @@ fn goodbye_is_answered_and_expiry_is_not() {
     assert_eq!(bench.take(two.conn), (vec![], true));
 }
 
-/// Found by sessions in clusters: whoever had run out with a read and its goodbye under way was told that its ephemeral
-/// was not there.
+/// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral
+/// znode as missing.
 #[test]
 fn a_read_in_front_of_a_goodbye_is_answered_before_it_or_never() {
     for runs_out in [false, true] {
@@ -409,7 +409,7 @@ fn a_read_in_front_of_a_goodbye_is_answered_before_it_or_never() {
     }
 }
 
-/// Found by reading: what a connection took with it into its end was outstanding for ever.
+/// Regression: the pending requests of a closed connection were counted as outstanding forever.
 #[test]
 fn requests_of_a_connection_that_ended_are_outstanding_no_more() {
     let mut bench = bench();
