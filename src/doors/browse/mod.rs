@@ -125,26 +125,35 @@ impl Browser {
     }
 }
 
+type Show = fn(&Picture, &Wish) -> Option<Value>;
+
+const PAGES: &[(&str, Show)] = &[
+    ("znode", |picture, wish| tree::node(&picture.tree, wish)),
+    ("znodes", |picture, wish| tree::children(&picture.tree, wish)),
+    ("keys", |picture, wish| Some(keys::list(&picture.keys, wish))),
+    ("key", |picture, wish| keys::one(&picture.keys, wish)),
+    ("history", |picture, wish| keys::history(&picture.keys, wish)),
+    ("sessions", |picture, _| Some(clients::sessions(picture, picture.owned.as_deref()?))),
+    ("leases", |picture, _| Some(clients::leases(&picture.keys))),
+    ("locks", |picture, _| Some(clients::locks(picture, picture.owned.as_deref()?))),
+    ("keys-line", |picture, wish| Some(clients::line(picture, wish, true))),
+    ("znodes-line", |picture, wish| Some(clients::line(picture, wish, false))),
+    ("services", |picture, wish| Some(catalog::services(&picture.catalog, wish))),
+    ("service", |picture, wish| catalog::instances(&picture.catalog, wish)),
+    ("entries", |picture, wish| Some(catalog::entries(&picture.catalog, wish))),
+    ("entry", |picture, wish| catalog::entry(&picture.catalog, wish)),
+];
+
 impl Picture {
     /// Builds the named page. Returns `None` if the page or the requested item does not exist.
     pub fn show(&self, name: &str, query: &str) -> Option<Value> {
-        let wish = Wish::of(query)?;
-        match name {
-            "znode" => tree::node(&self.tree, &wish),
-            "znodes" => tree::children(&self.tree, &wish),
-            "keys" => Some(keys::list(&self.keys, &wish)),
-            "key" => keys::one(&self.keys, &wish),
-            "history" => keys::history(&self.keys, &wish),
-            "sessions" => Some(clients::sessions(self, self.owned.as_deref()?)),
-            "leases" => Some(clients::leases(&self.keys)),
-            "locks" => Some(clients::locks(self, self.owned.as_deref()?)),
-            "keys-line" | "znodes-line" => Some(clients::line(self, &wish, name == "keys-line")),
-            "services" => Some(catalog::services(&self.catalog, &wish)),
-            "service" => catalog::instances(&self.catalog, &wish),
-            "entries" => Some(catalog::entries(&self.catalog, &wish)),
-            "entry" => catalog::entry(&self.catalog, &wish),
-            _ => None,
-        }
+        let (_, show) = PAGES.iter().find(|(known, _)| *known == name)?;
+        show(self, &Wish::of(query)?)
+    }
+
+    /// The names of all pages.
+    pub fn pages() -> impl Iterator<Item = &'static str> {
+        PAGES.iter().map(|(name, _)| *name)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use quorate_base::ConnId;
 use quorate_door::{Crowd, Cx, Outcome};
-use quorate_realms::kv::ops::{Delete, Op, Step, reply_flag};
+use quorate_realms::kv::ops::{Delete, ITSELF, Op, Step, reply_flag};
 use quorate_realms::reply::{Reply, Status};
 
 use super::ask::{UNHEARD, propose, write_of};
@@ -41,6 +41,12 @@ impl Leftover {
         cx.user = self.user;
         let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
         let _ = propose(cx, UNHEARD, guarded(&self.key, self.created, vec![delete], Vec::new()));
+    }
+
+    /// Only the planted bug `CleanUpAsServer` calls this.
+    pub fn remove_as_server(self, cx: &mut Cx<'_>) {
+        cx.user = ITSELF;
+        let _ = propose(cx, UNHEARD, Op::Delete(Delete { key: self.key, ..Delete::default() }));
     }
 }
 

@@ -61,6 +61,7 @@ pub use jwt::{Jwt, Options as TokenOptions};
 use metrics::Counts;
 use passwords::What;
 pub use passwords::{Page, Passwords};
+use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Epoch, Identity, Index, Nanos};
 use quorate_door::watch::Watches;
@@ -302,7 +303,10 @@ impl Door for Etcd {
         }
         while !self.leftovers.is_empty() && crowd.has_time(0) {
             let Some(leftover) = self.leftovers.pop() else { break };
-            crowd.speak(|cx| leftover.remove(cx));
+            crowd.speak(|cx| match planted::is(Bug::CleanUpAsServer) {
+                true => leftover.remove_as_server(cx),
+                false => leftover.remove(cx),
+            });
         }
         let signs = self.config.jwt.is_some();
         for (number, hash) in self.passwords.take(self.lane) {

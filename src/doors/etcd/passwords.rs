@@ -91,6 +91,11 @@ impl Passwords {
         std::mem::take(&mut *done.all.lock().expect("the lock is not poisoned"))
     }
 
+    /// Whether `work` would return without waiting.
+    pub fn has_tasks(&self) -> bool {
+        self.tasks.lock().is_ok_and(|tasks| !tasks.is_empty())
+    }
+
     pub fn has_done(&self, lane: u8) -> bool {
         self.lanes[usize::from(lane)].any.load(Ordering::Acquire)
     }

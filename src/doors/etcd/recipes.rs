@@ -354,6 +354,9 @@ fn look(cx: &mut Cx<'_>, stream: u32, recipe: &Recipe, level: Level, from: Optio
 /// The key to delete if this call ends without success.
 pub fn left_behind(call: &Call) -> Option<Leftover> {
     match &call.doing {
+        Doing::Recipe(recipe) if planted::is(Bug::CleanUpAsServer) && !recipe.key.is_empty() => {
+            Some(Leftover { key: recipe.key.clone(), created: recipe.created, user: call.user })
+        }
         Doing::Recipe(recipe) if recipe.is_creator => {
             Some(Leftover { key: recipe.key.clone(), created: recipe.created, user: call.user })
         }

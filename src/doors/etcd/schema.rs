@@ -96,6 +96,9 @@ pub type Call = (Method, &'static Message, &'static Message);
 
 macro_rules! paths {
     ($($($path:literal)|+ => (Method::$Method:ident, $request:expr, $response:expr),)*) => {
+        /// All paths of the gateway, without the leading `/v3/`.
+        pub const PATHS: &[&str] = &[$($($path,)+)*];
+
         /// Finds the route for a path under `/v3` or `/v3beta`.
         pub fn call(path: &str) -> Option<Call> {
             let path = ["/v3", "/v3beta"].iter().find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));

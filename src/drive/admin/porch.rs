@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::planted::{self, Bug};
 use quorate_base::ports::File;
 use quorate_base::{ANYBODY, BlockMut, Identity, Index, Nanos, Right, rights};
 use quorate_observe::{Act, Audit, Text, lines};
@@ -240,7 +241,7 @@ impl Porch {
     /// data knows its users.
     fn guard(&self, right: Right) -> Option<&'static str> {
         let is_concerned = right == Right::ReadAll && self.house.rights.are_open();
-        self.house.doors.guard().filter(|_| is_concerned)
+        self.house.doors.guard().filter(|_| is_concerned && !planted::is(Bug::OpenAdminData))
     }
 
     fn may(&self, guest: &Guest, right: Right) -> bool {

@@ -15,6 +15,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, NodeId};
 use quorate_observe::Act;
@@ -172,7 +173,7 @@ impl Peers {
         inlet.asker = Asker::Told;
         match question {
             Question::Members => self.roll.encode(self.cluster, &mut inlet.reply),
-            Question::Page(page) if by.is_none() && self.roll.0.has_keys() => {
+            Question::Page(page) if by.is_none() && self.roll.0.has_keys() && !planted::is(Bug::ObeyRemovedMember) => {
                 self.refuse_page(inlet.address, &page);
                 put_answer(REFUSAL, &mut inlet.reply);
             }

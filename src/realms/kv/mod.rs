@@ -37,6 +37,7 @@ use guarded::Guarded;
 pub use import::Import;
 use maintenance::{Keep, Maintenance, alarm};
 pub use picture::Picture;
+use quorate_base::planted::{self, Bug};
 use quorate_base::Nanos;
 use quorate_protocol::peek;
 use quorate_state::table::KEYS_AHEAD;
@@ -386,7 +387,7 @@ impl Realm for Kv {
     /// Touches name no user, so they renew nothing once authentication is on: `RENEW` does, and checks rights.
     fn touch(&mut self, id: u64, now: Nanos) -> bool {
         self.heard_of = self.heard_of.max(now);
-        self.auth.is_on() || self.timers.touch(id, now)
+        (self.auth.is_on() && !planted::is(Bug::RenewBeforeRights)) || self.timers.touch(id, now)
     }
 
     fn lead(&mut self, now: Nanos) {

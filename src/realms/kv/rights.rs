@@ -263,7 +263,7 @@ impl Kv {
     fn may_list_leases(&self, rights: &Rights, after: u64) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
-        ids.all(|lease| self.may_read_keys_of(rights, lease))
+        planted::is(Bug::ListAllLeases) || ids.all(|lease| self.may_read_keys_of(rights, lease))
     }
 
     fn may_read_keys_of(&self, rights: &Rights, lease: u64) -> bool {
