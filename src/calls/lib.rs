@@ -1,9 +1,12 @@
 //! Random calls of every protocol, drawn from the tables by which the servers read them. The searches for missing rights and
 //! for expensive requests send them. A call that is added to a server's table is drawn without further work.
 
+pub mod admin;
 pub mod consul;
 pub mod dns;
+pub mod etcd;
 pub mod native;
+pub mod responses;
 pub mod zk;
 
 use quorate_base::Rng;

@@ -173,7 +173,9 @@ impl Peers {
         inlet.asker = Asker::Told;
         match question {
             Question::Members => self.roll.encode(self.cluster, &mut inlet.reply),
-            Question::Page(page) if by.is_none() && self.roll.0.has_keys() && !planted::is(Bug::ObeyRemovedMember) => {
+            Question::Page(page)
+                if by.is_none() && self.roll.0.has_keys() && !planted::is(Bug::ObeyRemovedMember) =>
+            {
                 self.refuse_page(inlet.address, &page);
                 put_answer(REFUSAL, &mut inlet.reply);
             }
