@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
-
-use crate::check::{Ask, Operation, Reply};
+use quorate_checker::{Ask, Operation, Reply};
 
 /// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,6 @@
 
 pub mod atlas;
 pub mod callers;
-pub mod check;
 pub mod clients;
 pub mod cores;
 pub mod disk;
@@ -39,3 +38,4 @@ pub mod tally;
 mod tests;
 mod verdict;
 pub mod world;
+mod zk_session;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{Block, ClusterId, Incarnation, MemberId, Nanos, NodeId, Verdict};
 use quorate_base::{ConnId, Origin, Rng};
+use quorate_checker::Ask;
 use quorate_doors::Bounds;
 use quorate_doors::Doors;
 use quorate_doors::consul;
@@ -28,7 +29,6 @@ use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
 use quorate_state::{Envelope, RealmId};
 
-use crate::check::Ask;
 use crate::clients::{Request, Ticket, UnderWay};
 use crate::cores::Threads;
 use crate::disk::VirtualDisk;

@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId};
+use quorate_checker::{Refusal, in_order_of_revisions, linearizable};
 use quorate_journal::parcel::Marks;
 use quorate_journal::snapshot::{Checked, Trailer};
 use quorate_journal::{self as journal, Expect, Slot};
 use quorate_realms::machine::FEATURE;
 use quorate_replica::Replica;
 
-use crate::check::{self, Refusal};
 use crate::machine::CLUSTER;
 use crate::world::World;
+
+/// The linearizability search gives up after this many states of one register.
+const STATES_MAX: usize = 2_000_000;
 
 impl World {
     pub(super) fn replicas(&self) -> impl Iterator<Item = (NodeId, Index, &Replica)> {
@@ -82,8 +85,8 @@ impl World {
 
     fn judge_all(&mut self) -> Result<(), String> {
         let history = &self.clients.history;
-        check::in_order_of_revisions(history).map_err(|refusal| format!("9, 12: {refusal}"))?;
-        match check::linearizable(history).map_err(|refusal| *refusal) {
+        in_order_of_revisions(history).map_err(|refusal| format!("9, 12: {refusal}"))?;
+        match linearizable(history, STATES_MAX).map_err(|refusal| *refusal) {
             // The revision check has passed. Operations with unknown outcomes made the search too long.
             Err(Refusal::TooHard { .. }) => self.tally.searches_given_up += 1,
             result => result.map_err(|refusal| format!("12: {refusal}"))?,

@@ -1,5 +1,5 @@
 //! Checks histories for consistency.
 
 pub mod history;
+pub mod search;
 pub mod verify;
-pub mod wgl;

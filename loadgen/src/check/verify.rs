@@ -6,10 +6,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+use quorate_checker::Refusal;
 use serde::Serialize;
 
 use crate::check::history::{Deed, Line, Outcome};
-use crate::check::wgl::{self, Judgement};
+use crate::check::search;
 
 /// Keys whose history is searched in full, and the number of operations searched of each.
 const HOT_KEYS: usize = 16;
@@ -103,10 +104,10 @@ pub fn verify(mut lines: Vec<Line>) -> Report {
     hot.sort_by_key(|of_key| std::cmp::Reverse(of_key.len()));
     for of_key in hot.into_iter().take(HOT_KEYS) {
         report.searched += 1;
-        match wgl::judge(&head(of_key)) {
-            Judgement::Linearizable => {}
-            Judgement::Undecided => report.undecided += 1,
-            Judgement::Not => {
+        match search::judge(&head(of_key)).map_err(|refusal| *refusal) {
+            Ok(()) => {}
+            Err(Refusal::TooHard { .. }) => report.undecided += 1,
+            Err(_) => {
                 let key = of_key[0].key;
                 report.violate(|| format!("key {key}: no order of its operations explains what was read"));
             }

@@ -1,12 +1,11 @@
 //! The ZooKeeper workload of `--realms`. It sends all kinds of requests and checks each response and event against the log.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use quorate_base::sum::hash128;
 use quorate_base::{Nanos, Rng};
-use quorate_doors::zk::wire::{self, xid};
 use quorate_realms::tree::acl::{OwnIds, Scheme};
-use quorate_realms::tree::jute::{Malformed, Reader, Stat, Write, strings};
+use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
 use quorate_realms::tree::model::{Model, Watched};
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, event};
@@ -16,6 +15,7 @@ use super::chores::{Chore, Chores, Known};
 use super::judge::{Verdict, short};
 use super::{Line, Talks};
 use crate::net::{address, caller};
+use crate::zk_session::{Frame, Session};
 
 /// The credentials that some clients use, and the resulting digest id.
 const SECRET: &[u8] = b"user:password";
@@ -57,18 +57,11 @@ pub struct Keeper {
     line: Line,
     ids: OwnIds,
     is_named: bool,
-    timeout_ms: i32,
-    session: u64,
-    /// The highest zxid that an answer has shown it.
-    shown: u64,
-    inbox: Vec<u8>,
-    asked: VecDeque<(i32, Asked)>,
-    next: i32,
+    session: Session<Asked>,
     watches: BTreeMap<Watch, Since>,
     /// Events received for changes that happened while the client was disconnected.
     missed: Vec<(u8, Vec<u8>)>,
     known: Vec<Known>,
-    spoke: Nanos,
 }
 
 impl Keeper {
@@ -83,41 +76,23 @@ impl Keeper {
             line: Line::new(at, rng),
             ids,
             is_named,
-            timeout_ms,
-            session: 0,
-            shown: 0,
-            inbox: Vec::new(),
-            asked: VecDeque::new(),
-            next: 0,
+            session: Session::new(timeout_ms),
             watches: BTreeMap::new(),
             missed: Vec::new(),
             known: Vec::new(),
-            spoke: Nanos(0),
         }
     }
 
     fn ask(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], asked: Asked) {
-        if self.asked.is_empty() {
+        if self.session.pending.is_empty() {
             self.line.waits_since = now;
         }
-        self.next += 1;
-        let number = match code {
-            op::PING => xid::PING,
-            op::AUTH => xid::AUTH,
-            _ => self.next,
-        };
-        wire::framed(out, |out| {
-            out.put_i32(number);
-            out.put_i32(code);
-            out.extend_from_slice(record);
-        });
-        self.asked.push_back((number, asked));
-        self.spoke = now;
+        self.session.send(now, out, code, record, asked);
     }
 
     /// Abandons the session. The next connection opens a new one.
     fn forget(&mut self) {
-        (self.session, self.shown) = (0, 0);
+        self.session.abandon();
         self.watches.clear();
     }
 
@@ -137,11 +112,12 @@ impl Keeper {
                 self.ask(now, out, code, &record, asked);
             }
             Chore::Read(code, record, watch) => {
-                let asked = Asked::Read { code, record: record.clone(), watch, floor: self.shown };
+                let asked =
+                    Asked::Read { code, record: record.clone(), watch, floor: self.session.last_zxid };
                 self.ask(now, out, code, &record, asked);
             }
             // With other requests pending, it would be unclear which changes precede the watch.
-            Chore::Lasting(path, below) if self.asked.is_empty() && self.watches.len() < 20 => {
+            Chore::Lasting(path, below) if self.session.pending.is_empty() && self.watches.len() < 20 => {
                 let mut record = Vec::new();
                 record.put_bytes(&path);
                 record.put_i32(below.into());
@@ -165,19 +141,7 @@ impl Keeper {
         let last = |asked: &Asked| {
             matches!(asked, Asked::Lasting(..) | Asked::Write { kind: kind::CLOSE_SESSION, .. })
         };
-        self.asked.iter().any(|(_, asked)| last(asked))
-    }
-
-    /// Encodes a `SetWatches2` record with all of the client's watches.
-    fn watches_record(&self) -> Vec<u8> {
-        let mut record = Vec::new();
-        record.put_i64(self.shown as i64);
-        for of in &SETS {
-            let paths: Vec<&Vec<u8>> = self.set(of).map(|((.., path), _)| path).collect();
-            record.put_i32(paths.len() as i32);
-            paths.iter().for_each(|path| record.put_bytes(path));
-        }
-        record
+        self.session.pending.iter().any(|(_, asked)| last(asked))
     }
 
     fn set(&self, &(on, lasts, missing): &(Watched, bool, bool)) -> impl Iterator<Item = (&Watch, &Since)> {
@@ -187,62 +151,46 @@ impl Keeper {
         self.watches.iter().filter(is_one)
     }
 
-    fn on_connected(&mut self, now: Nanos, body: &[u8], common: &Common) -> Verdict {
-        let broken = |why: Malformed| why.to_string();
-        let mut reader = Reader::new(body);
-        reader.i32().map_err(broken)?;
-        let (timeout, id) = (reader.i32().map_err(broken)?, reader.i64().map_err(broken)? as u64);
-        if timeout <= 0 {
-            self.line.is_off = true;
-            if common.judge.tree.sessions.contains_key(&self.session) {
-                return Err(format!(
-                    "22: a client is told that its living session {:x} is over",
-                    self.session
-                ));
+    fn take_frames(&mut self, now: Nanos, common: &mut Common) -> Verdict {
+        while !self.line.is_off
+            && let Some(frame) =
+                self.session.next_frame(now, |id| common.judge.tree.sessions.contains_key(&id))?
+        {
+            match frame {
+                Frame::Connected => self.line.open = true,
+                Frame::Expired => {
+                    self.line.is_off = true;
+                    self.forget();
+                }
+                Frame::Event { zxid: -1, what, path } => {
+                    common.tally.tree_events += 1;
+                    self.missed.push((what, path));
+                }
+                Frame::Event { zxid, what, path } => {
+                    common.tally.tree_events += 1;
+                    common.told_tree = common.told_tree.max(zxid as u64);
+                    self.on_event(zxid as u64, what, &path, &common.judge.tree)?;
+                }
+                Frame::Response { request, zxid, err, reply } => {
+                    self.line.waits_since = now;
+                    common.tally.tree_replies += 1;
+                    self.on_response(request, zxid, err, &reply, common)?;
+                }
             }
-            self.forget();
-            return Ok(());
         }
-        if self.session != 0 && id != self.session {
-            return Err(format!("22: a client asked for session {:x} and got {id:x}", self.session));
-        }
-        (self.session, self.line.open, self.spoke) = (id, true, now);
         Ok(())
     }
 
-    fn on_frame(&mut self, now: Nanos, body: &[u8], common: &mut Common) -> Verdict {
-        let broken = |why: Malformed| why.to_string();
-        let mut reader = Reader::new(body);
-        let (number, zxid) = (reader.i32().map_err(broken)?, reader.i64().map_err(broken)?);
-        let reply = reader.rest();
-        let err = reader.i32().map_err(broken)?;
-        if number == xid::EVENT {
-            let what = reader.i32().map_err(broken)? as u8;
-            reader.i32().map_err(broken)?;
-            let path = reader.bytes().map_err(broken)?.unwrap_or_default();
-            common.tally.tree_events += 1;
-            if zxid == -1 {
-                self.missed.push((what, path.to_vec()));
-                return Ok(());
-            }
-            common.told_tree = common.told_tree.max(zxid as u64);
-            return self.on_event(zxid as u64, what, path, &common.judge.tree);
-        }
-        let (asked, ask) = self.asked.pop_front().ok_or("a reply to nothing")?;
-        if asked != number {
-            return Err(format!("a reply to {number} where {asked} is waited for"));
-        }
-        (self.line.waits_since, common.tally.tree_replies) = (now, common.tally.tree_replies + 1);
+    fn on_response(&mut self, ask: Asked, zxid: i64, err: i32, reply: &[u8], common: &mut Common) -> Verdict {
         let Some(zxid) = u64::try_from(zxid).ok().filter(|zxid| *zxid > 0) else { return Ok(()) };
         let tree = &common.judge.tree;
-        if zxid < self.shown || zxid > tree.zxid {
-            return Err(format!("13: zxid {zxid} is shown after {}, the log has {}", self.shown, tree.zxid));
+        if zxid > tree.zxid {
+            return Err(format!("13: a response has zxid {zxid}, but the log ends at {}", tree.zxid));
         }
         if let Asked::Watches(since) = ask {
             self.on_watches(since, zxid, tree)?;
         }
         self.settle(zxid, tree)?;
-        self.shown = zxid;
         self.on_reply(zxid, err, ask, reply, tree)?;
         common.told_tree = common.told_tree.max(zxid);
         Ok(())
@@ -254,7 +202,7 @@ impl Keeper {
             Asked::Write { kind, record, floor } => {
                 let found = tree.outcomes.get(&zxid).filter(|outcome| {
                     let same = outcome.record.is_none_or(|own| own == record);
-                    same && (outcome.session, outcome.kind) == (self.session, kind)
+                    same && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
                 let outcome = found.ok_or_else(|| {
                     format!("5: a write of kind {kind} is answered at zxid {zxid}, and the log does not have it there")
@@ -277,7 +225,7 @@ impl Keeper {
             }
             Asked::Read { code, record, watch, floor } => {
                 let mut query = Vec::new();
-                Query { session: self.session, ids: self.ids.bytes(), code, record: &record }
+                Query { session: self.session.id, ids: self.ids.bytes(), code, record: &record }
                     .write(&mut query);
                 let expected = tree.read(&query, zxid);
                 if expected != reply || zxid < floor {
@@ -429,22 +377,13 @@ impl Talks for Keeper {
     }
 
     fn waits(&self) -> bool {
-        !self.asked.is_empty() || !self.line.open && !self.watches.is_empty()
+        !self.session.pending.is_empty() || !self.line.open && !self.watches.is_empty()
     }
 
     /// Like a real client library, sends credentials and watches right after the handshake request.
     fn connect(&mut self, now: Nanos, _: &mut Common) -> Vec<u8> {
-        let mut out = Vec::new();
+        let mut out = self.session.handshake();
         (self.line.open, self.line.is_off, self.line.waits_since) = (false, false, now);
-        let password = if self.session == 0 { [0; 16] } else { wire::password(self.session) };
-        wire::framed(&mut out, |out| {
-            out.put_i32(0);
-            out.put_i64(self.shown as i64);
-            out.put_i32(self.timeout_ms);
-            out.put_i64(self.session as i64);
-            out.put_bytes(&password);
-            out.put_bool(false);
-        });
         if self.is_named {
             let mut record = Vec::new();
             record.put_i32(0);
@@ -453,8 +392,9 @@ impl Talks for Keeper {
             self.ask(now, &mut out, op::AUTH, &record, Asked::Other);
         }
         if !self.watches.is_empty() {
-            let record = self.watches_record();
-            self.ask(now, &mut out, op::SET_WATCHES2, &record, Asked::Watches(self.shown));
+            let lists = SETS.map(|of| self.set(&of).map(|((.., path), _)| &path[..]).collect());
+            let record = self.session.watches_record(&lists);
+            self.ask(now, &mut out, op::SET_WATCHES2, &record, Asked::Watches(self.session.last_zxid));
         }
         out
     }
@@ -462,8 +402,7 @@ impl Talks for Keeper {
     /// Sometimes abandons the session, so that it expires with its ephemeral znodes.
     fn disconnected(&mut self, _: &mut Common) {
         (self.line.open, self.line.is_off) = (false, true);
-        self.inbox.clear();
-        self.asked.clear();
+        self.session.disconnect();
         self.missed.clear();
         if self.line.rng.chance(0.2) {
             self.forget();
@@ -472,47 +411,31 @@ impl Talks for Keeper {
 
     fn talk(&mut self, now: Nanos, common: &mut Common, eager: bool) -> Vec<u8> {
         let mut out = Vec::new();
-        let ping = Nanos::from_millis(self.timeout_ms as u64 / 3);
-        while eager && !self.is_busy() && self.asked.len() < common.taste.depth {
+        while eager && !self.is_busy() && self.session.pending.len() < common.taste.depth {
             self.wish(now, common, &mut out);
             if self.line.rng.chance(0.5) {
                 break;
             }
         }
-        if now.since(self.spoke) >= ping && !self.is_busy() {
+        if self.session.is_ping_due(now) && !self.is_busy() {
             self.ask(now, &mut out, op::PING, &[], Asked::Other);
         }
         out
     }
 
     fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>> {
-        self.inbox.extend_from_slice(bytes);
-        let inbox = std::mem::take(&mut self.inbox);
-        let mut rest = &inbox[..];
-        while !self.line.is_off
-            && let Some((body, size)) =
-                wire::take_frame(rest, u32::MAX >> 1).map_err(|why| why.to_string())?
-        {
-            rest = &rest[size..];
-            let heard = match self.line.open {
-                true => self.on_frame(now, body, common),
-                false => self.on_connected(now, body, common),
-            };
-            heard.map_err(|why| format!("{why} (ZooKeeper client {})", self.line.at))?;
-        }
-        self.inbox = rest.to_vec();
+        self.session.receive(bytes);
+        self.take_frames(now, common).map_err(|why| format!("{why} (ZooKeeper client {})", self.line.at))?;
         Ok(Vec::new())
     }
 
     fn lacks(&self, common: &Common) -> Option<String> {
         let tree = &common.judge.tree;
-        self.watches.iter().filter(|_| self.line.open && self.asked.is_empty()).find_map(
-            |((on, lasts, path), since)| {
-                let events = tree.events(*on, path).get(since.at..).unwrap_or_default();
-                let due = if *lasts { events } else { &events[..events.len().min(1)] };
-                let event = due.iter().find(|event| event.may_see(self.ids.ids()))?;
-                Some(format!("ZooKeeper client {} watches and was not told of {event:?}", self.line.at))
-            },
-        )
+        self.watches.iter().filter(|_| self.session.is_idle()).find_map(|((on, lasts, path), since)| {
+            let events = tree.events(*on, path).get(since.at..).unwrap_or_default();
+            let due = if *lasts { events } else { &events[..events.len().min(1)] };
+            let event = due.iter().find(|event| event.may_see(self.ids.ids()))?;
+            Some(format!("ZooKeeper client {} watches and was not told of {event:?}", self.line.at))
+        })
     }
 }

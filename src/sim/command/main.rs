@@ -24,7 +24,7 @@ pub struct Args {
     /// Run only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "first"])]
     pub seed: Option<u64>,
-    /// Run worlds with ZooKeeper sessions. Each kind of worlds has its own seeds.
+    /// Run worlds with ZooKeeper sessions. Each kind of world has its own seeds.
     #[arg(long)]
     pub sessions: bool,
     /// Run worlds with clients of the native door.
@@ -78,7 +78,7 @@ fn run(args: Args) -> Result<(), String> {
     }
 }
 
-/// Keeps freed memory in the process for the disks of the next world. To return it to the kernel in between took a quarter of the
+/// Keeps freed memory in the process for the disks of the next world. Returning it to the kernel in between took a quarter of the
 /// time.
 fn keep_memory() {
     for what in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
@@ -95,7 +95,7 @@ impl Args {
         verdict(u64::from(complain(self.scheme(bug), seed, &Ok(run))))
     }
 
-    /// The kind of worlds to run. Each bug has its own kind.
+    /// The kind of world to run. Each bug has its own kind.
     fn scheme(&self, bug: Option<Bug>) -> Scheme {
         match bug {
             Some(bug) => Scheme::of(bug),
@@ -238,8 +238,8 @@ struct Hunt {
 fn verdict(failures: u64) -> Result<(), String> {
     match failures {
         0 => Ok(()),
-        1 => Err("a promise was broken; replay the seed with --seed and --trace".into()),
-        _ => Err("promises were broken; replay a seed with --seed and --trace".into()),
+        1 => Err("a check failed; replay the seed with --seed and --trace".into()),
+        _ => Err("several checks failed; replay a seed with --seed and --trace".into()),
     }
 }
 

@@ -108,7 +108,7 @@ impl Guests {
 
     /// Describes why the run cannot end yet.
     fn unrest(&self) -> Option<String> {
-        let busy = self.list.iter().find(|guest| guest.client.open && guest.client.waits());
+        let busy = self.list.iter().find(|guest| guest.client.session.is_open && guest.client.waits());
         busy.map(|guest| format!("guest {} waits for an answer", guest.client.at))
     }
 
@@ -172,7 +172,7 @@ impl World {
         // Every third client only pings. A pending write would block all responses and so hide a partitioned server that answers
         // pings.
         let eager = if calm || at.is_multiple_of(3) { 0.0 } else { 0.4 };
-        let idle = calm && guest.client.open && !guest.client.waits();
+        let idle = calm && guest.client.session.is_open && !guest.client.waits();
         let rng = &mut guest.client.rng;
         let pause = Nanos(rng.between(1_000_000, 20_000_000));
         match guest.place {
@@ -184,7 +184,7 @@ impl World {
                 guest.place = Whereabouts::Dialling(guest.dials);
                 self.say(|| format!("  guest {at} turns to node {to}"));
                 self.net.of(machine(at)).dial(guest.dials, address(to));
-                guests.tally.returns += u64::from(guest.client.session != 0);
+                guests.tally.returns += u64::from(guest.client.session.id != 0);
             }
             Whereabouts::Dialling(_) if now.since(guest.dialled_at) > PATIENCE => {
                 guest.place = Whereabouts::Out
@@ -192,7 +192,9 @@ impl World {
             Whereabouts::In(_) if now.since(guest.client.heard) > Nanos(timeout.0 / 3 * 2) && !idle => {
                 self.leave(guest);
             }
-            Whereabouts::In(_) if guest.client.open && self.phase == Phase::Storm && rng.chance(0.004) => {
+            Whereabouts::In(_)
+                if guest.client.session.is_open && self.phase == Phase::Storm && rng.chance(0.004) =>
+            {
                 // The client reconnects at once, reconnects late, or keeps its connection and goes silent.
                 let ms = rng.below(timeout.as_millis() * 2);
                 guest.silent_until = if rng.chance(0.3) { now.plus(Nanos::from_millis(ms)) } else { now };
@@ -200,16 +202,15 @@ impl World {
                     self.leave(guest);
                 }
             }
-            Whereabouts::In(_) if guest.client.open => {
+            Whereabouts::In(_) if guest.client.session.is_open => {
                 let left = guest.client.leaves();
                 let out = if left { Vec::new() } else { guest.client.talk(now, eager, known) };
                 if guest.client.leaves() && !left {
                     self.say(|| format!("  guest {at} says goodbye"));
-                    guests.roll.leaves(guest.client.session);
+                    guests.roll.leaves(guest.client.session.id);
                 }
                 if !out.is_empty() {
-                    self.say(|| format!("  guest {at} waits for {:?}", guest.client.pending));
-                    guest.client.spoke = now;
+                    self.say(|| format!("  guest {at} waits for {:?}", guest.client.session.pending));
                     guest.outbox.extend_from_slice(&out);
                     self.push(guest);
                 }
@@ -261,16 +262,16 @@ impl World {
                 self.push(guest);
             }
             NetNews::Bytes { conn, bytes } if guest.place == Whereabouts::In(conn) => {
-                let was_open = guest.client.open;
-                let id = guest.client.session;
+                let was_open = guest.client.session.is_open;
+                let id = guest.client.session.id;
                 let (roll, machines) = (&guests.roll, &self.machines);
                 let lives = |session| roll.lives(session, machines);
                 let heard = guest.client.hear(&bytes, false, now, lives, &mut guests.tally);
-                if guest.client.open && !was_open {
-                    guests.roll.opened(guest.client.session, guest.greeted);
+                if guest.client.session.is_open && !was_open {
+                    guests.roll.opened(guest.client.session.id, guest.greeted);
                 }
-                if guest.client.session != id || guest.client.open != was_open {
-                    let (open, now) = (guest.client.open, guest.client.session);
+                if guest.client.session.id != id || guest.client.session.is_open != was_open {
+                    let (open, now) = (guest.client.session.is_open, guest.client.session.id);
                     self.say(|| format!("  guest {at}: session {id:x}, now {now:x}, open {open}"));
                 }
                 if guest.client.is_off() {
@@ -295,8 +296,8 @@ impl World {
     pub(crate) fn overhear(&mut self, node: NodeId, from: usize, current: bool) {
         let Some(guests) = &mut self.guests else { return };
         let client = &guests.list[from].client;
-        let open = current && client.open && !client.leaves();
-        guests.roll.heard(client.session, open, node, self.now, &self.machines, &self.net);
+        let open = current && client.session.is_open && !client.leaves();
+        guests.roll.heard(client.session.id, open, node, self.now, &self.machines, &self.net);
     }
 
     /// Checks the session invariants after a node's turn. `spoke` means that its edge sent bytes in that turn.

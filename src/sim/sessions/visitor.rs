@@ -45,7 +45,7 @@ impl Visitor {
             }
             return;
         };
-        if !self.client.open {
+        if !self.client.session.is_open {
             return;
         }
         let node = &mut nodes[at];
@@ -61,7 +61,7 @@ impl Visitor {
         }
         let out = self.client.talk(now, if self.calm { 0.0 } else { 0.08 }, 0);
         if !out.is_empty() {
-            self.say(now, node, slot, &out, heard, self.client.session);
+            self.say(now, node, slot, &out, heard, self.client.session.id);
         }
     }
 
@@ -87,7 +87,6 @@ impl Visitor {
         if node.serves() && session != 0 && !self.client.leaves() {
             heard.insert(session, now);
         }
-        self.client.spoke = now;
     }
 
     fn connect(
@@ -100,7 +99,7 @@ impl Visitor {
     ) {
         let slot = node.connect();
         self.seat = Some((at, slot));
-        tally.returns += u64::from(self.client.session != 0);
+        tally.returns += u64::from(self.client.session.id != 0);
         let out = self.client.connect(now);
         // A handshake counts as a heartbeat only when it is in the log.
         self.say(now, node, slot, &out, heard, 0);

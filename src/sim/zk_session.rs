@@ -1,0 +1,196 @@
+//! The client side of a ZooKeeper session, without I/O: handshakes, request ids, pings and the order of responses.
+//!
+//! Two workloads use it. `sessions::client` tests the lifetime of sessions and watches. `callers::keeper` compares all kinds of
+//! requests with a model.
+
+use std::collections::VecDeque;
+
+use quorate_base::Nanos;
+use quorate_doors::zk::wire::{self, xid};
+use quorate_realms::tree::jute::{Malformed, Reader, Write};
+use quorate_realms::tree::ops::op;
+
+/// A session that outlives its connections. `R` is the workload's record of a pending request.
+pub struct Session<R> {
+    /// 0 until a server has assigned an id.
+    pub id: u64,
+    /// The highest zxid in any response.
+    pub last_zxid: u64,
+    /// The handshake of the current connection is complete.
+    pub is_open: bool,
+    /// The unanswered requests with their xids, oldest first.
+    pub pending: VecDeque<(i32, R)>,
+    /// The number of requests sent so far.
+    pub sent: i32,
+    sent_at: Nanos,
+    timeout_ms: i32,
+    inbox: Vec<u8>,
+}
+
+/// A frame from the server.
+pub enum Frame<R> {
+    Connected,
+    /// The server has rejected the handshake. The workload must call `abandon`.
+    Expired,
+    /// A watch event. `zxid` is -1 if the change happened while the client was disconnected.
+    Event {
+        zxid: i64,
+        what: u8,
+        path: Vec<u8>,
+    },
+    /// `reply` holds the four bytes of `err`, followed by the response record.
+    Response {
+        request: R,
+        zxid: i64,
+        err: i32,
+        reply: Vec<u8>,
+    },
+}
+
+impl<R> Session<R> {
+    pub fn new(timeout_ms: i32) -> Session<R> {
+        let (pending, inbox) = (VecDeque::new(), Vec::new());
+        Session {
+            id: 0,
+            last_zxid: 0,
+            is_open: false,
+            pending,
+            sent: 0,
+            sent_at: Nanos(0),
+            timeout_ms,
+            inbox,
+        }
+    }
+
+    /// The request that opens or resumes the session on a new connection.
+    pub fn handshake(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let password = if self.id == 0 { [0; 16] } else { wire::password(self.id) };
+        wire::framed(&mut out, |out| {
+            out.put_i32(0);
+            out.put_i64(self.last_zxid as i64);
+            out.put_i32(self.timeout_ms);
+            out.put_i64(self.id as i64);
+            out.put_bytes(&password);
+            out.put_bool(false);
+        });
+        out
+    }
+
+    /// Appends a request to `out`. `next_frame` returns `request` with the response.
+    pub fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], request: R) {
+        (self.sent, self.sent_at) = (self.sent + 1, now);
+        let xid = match code {
+            op::PING => xid::PING,
+            op::AUTH => xid::AUTH,
+            _ => self.sent,
+        };
+        wire::framed(out, |out| {
+            out.put_i32(xid);
+            out.put_i32(code);
+            out.extend_from_slice(record);
+        });
+        self.pending.push_back((xid, request));
+    }
+
+    /// Encodes a `SetWatches` record from three lists of paths, or a `SetWatches2` record from five.
+    pub fn watches_record(&self, lists: &[Vec<&[u8]>]) -> Vec<u8> {
+        let mut record = Vec::new();
+        record.put_i64(self.last_zxid as i64);
+        for paths in lists {
+            record.put_i32(paths.len() as i32);
+            paths.iter().for_each(|path| record.put_bytes(path));
+        }
+        record
+    }
+
+    pub fn is_ping_due(&self, now: Nanos) -> bool {
+        now.since(self.sent_at) >= Nanos::from_millis(self.timeout_ms as u64 / 3)
+    }
+
+    /// Whether the session is connected and has no pending requests.
+    pub fn is_idle(&self) -> bool {
+        self.is_open && self.pending.is_empty()
+    }
+
+    /// Drops the state of the connection and returns its unanswered requests.
+    pub fn disconnect(&mut self) -> VecDeque<(i32, R)> {
+        self.is_open = false;
+        self.inbox.clear();
+        std::mem::take(&mut self.pending)
+    }
+
+    /// Makes the next handshake open a new session.
+    pub fn abandon(&mut self) {
+        (self.id, self.last_zxid) = (0, 0);
+    }
+
+    pub fn receive(&mut self, bytes: &[u8]) {
+        self.inbox.extend_from_slice(bytes);
+    }
+
+    /// Takes the next complete frame from the received bytes. `is_alive` looks a session id up in the committed state.
+    pub fn next_frame(
+        &mut self,
+        now: Nanos,
+        is_alive: impl Fn(u64) -> bool,
+    ) -> Result<Option<Frame<R>>, String> {
+        let front = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|why| why.to_string())?;
+        let Some((body, size)) = front else { return Ok(None) };
+        let body = body.to_vec();
+        self.inbox.drain(..size);
+        let reader = Reader::new(&body);
+        let frame =
+            if self.is_open { self.on_frame(reader) } else { self.on_handshake(now, reader, is_alive) };
+        frame.map(Some)
+    }
+
+    /// Invariant 22: a server resumes a live session under its own id.
+    fn on_handshake(
+        &mut self,
+        now: Nanos,
+        mut reader: Reader<'_>,
+        is_alive: impl Fn(u64) -> bool,
+    ) -> Result<Frame<R>, String> {
+        let _version = reader.i32().map_err(malformed)?;
+        let (timeout, id) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)? as u64);
+        if timeout <= 0 {
+            return match is_alive(self.id) {
+                true => Err(format!("22: live session {:x} is reported as expired", self.id)),
+                false => Ok(Frame::Expired),
+            };
+        }
+        if self.id != 0 && id != self.id {
+            return Err(format!("22: the client requested session {:x} and received {id:x}", self.id));
+        }
+        (self.id, self.is_open, self.sent_at) = (id, true, now);
+        Ok(Frame::Connected)
+    }
+
+    /// Invariant 13: responses arrive in the order of their requests, and their zxids never decrease.
+    fn on_frame(&mut self, mut reader: Reader<'_>) -> Result<Frame<R>, String> {
+        let (xid, zxid) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)?);
+        let reply = reader.rest();
+        let err = reader.i32().map_err(malformed)?;
+        if xid == xid::EVENT {
+            let (what, _state) = (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
+            let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
+            return Ok(Frame::Event { zxid, what, path });
+        }
+        let (expected, request) = self.pending.pop_front().ok_or("a response arrived without a request")?;
+        if xid != expected {
+            return Err(format!("a response has xid {xid} instead of {expected}"));
+        }
+        if zxid > 0 {
+            if (zxid as u64) < self.last_zxid {
+                return Err(format!("13: the zxid went back from {} to {zxid}", self.last_zxid));
+            }
+            self.last_zxid = zxid as u64;
+        }
+        Ok(Frame::Response { request, zxid, err, reply: reply.to_vec() })
+    }
+}
+
+pub fn malformed(why: Malformed) -> String {
+    why.to_string()
+}
