@@ -296,7 +296,7 @@ fn data_that_has_users_is_read_by_those_who_are_named() {
             within(PATIENCE, done).unwrap_or_else(|| panic!("{path}"));
         }
         for (code, said) in asked(&node) {
-            let words = ["users of etcd's clients are switched on", "may-read-all", "anybody", "may-operate"];
+            let words = ["etcd authentication is enabled", "may-read-all", "anybody", "may-operate"];
             assert!(code == 403 && words.iter().all(|word| said.contains(word)), "{code} {said}");
         }
         let (code, cluster) = plainly(node.admin, "GET", "/cluster", "").unwrap();

@@ -78,7 +78,7 @@ impl Door for Memcached {
                 Ok(found) => found,
                 Err(needs) => {
                     if needs > LINE_MAX + VALUE_MAX {
-                        cx.hang_up("a line without an end");
+                        cx.hang_up("the request line is too long");
                     }
                     return Taken { bytes: at, stop: Stop::Frame(needs) };
                 }
@@ -109,7 +109,7 @@ impl Door for Memcached {
         match reply {
             Some(Reply { status: Status::Ok, .. }) => say(session, cx, b"STORED\r\n"),
             Some(reply) => say(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes()),
-            None => cx.hang_up("nobody knows whether it is stored"),
+            None => cx.hang_up("the outcome of the write is unknown"),
         }
     }
 

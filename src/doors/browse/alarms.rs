@@ -19,12 +19,12 @@ impl Alarms {
     }
 
     pub fn troubles(&self) -> Vec<(String, String)> {
-        let (alarms, (bytes, quota)) = &*self.0.lock().expect("nobody panics with it");
+        let (alarms, (bytes, quota)) = &*self.0.lock().expect("the lock is not poisoned");
         let words = |Alarm { kind, member }: &Alarm| {
             match *kind {
             alarm::NO_SPACE => (
                 format!(
-                    "Alarm NOSPACE: the keys take {} KiB of their quota of {}, and what adds data is refused.",
+                    "Alarm NOSPACE: the keys take {} KiB of their quota of {}, so writes that add data are rejected.",
                     bytes >> 10,
                     quota >> 10
                 ),
@@ -33,7 +33,7 @@ impl Alarms {
                     .to_owned(),
             ),
             _ => (
-                format!("Alarm CORRUPT of member {member:x}: no key is changed any more."),
+                format!("Alarm CORRUPT of member {member:x}: all writes to keys are rejected."),
                 "Compare the members (etcdctl endpoint hashkv --cluster), replace the one that differs, then etcdctl \
                  alarm disarm."
                     .to_owned(),

@@ -93,8 +93,8 @@ impl Browser {
     /// Describes the access control that the state has enabled, if any.
     pub fn guard(&self) -> Option<&'static str> {
         let is_set = |flag: &AtomicBool| flag.load(Ordering::Acquire);
-        let users = is_set(&self.has_users).then_some("the users of etcd's clients are switched on");
-        users.or_else(|| is_set(&self.has_tokens).then_some("there are tokens for Consul's clients"))
+        let users = is_set(&self.has_users).then_some("etcd authentication is enabled");
+        users.or_else(|| is_set(&self.has_tokens).then_some("Consul ACL tokens exist"))
     }
 
     /// The active alarms, each as a description and advice.
@@ -112,7 +112,7 @@ impl Browser {
 
     /// Takes the requested picture, or returns `None` if it is not ready. If another caller has taken it, requests a new one.
     pub fn take(&self, page: &str, asked: &mut u64) -> Option<Picture> {
-        let mut made = self.made.lock().expect("nobody panics with it");
+        let mut made = self.made.lock().expect("the lock is not poisoned");
         if made.0 < *asked {
             return None;
         }

@@ -64,18 +64,18 @@ impl Owners {
         if !self.is_wanted.load(Ordering::Acquire) {
             return true;
         }
-        let mut going = self.going.lock().expect("nobody panics with it");
+        let mut going = self.going.lock().expect("the lock is not poisoned");
         if !going.go_on(tree) {
             return false;
         }
-        *self.found.lock().expect("nobody panics with it") = Some(Arc::new(std::mem::take(&mut *going)));
+        *self.found.lock().expect("the lock is not poisoned") = Some(Arc::new(std::mem::take(&mut *going)));
         self.is_wanted.store(false, Ordering::Release);
         true
     }
 
     /// Takes the result of the last scan.
     pub fn take(&self) -> Option<Arc<Owned>> {
-        self.found.lock().expect("nobody panics with it").take()
+        self.found.lock().expect("the lock is not poisoned").take()
     }
 }
 

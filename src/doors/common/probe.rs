@@ -116,7 +116,7 @@ impl std::str::FromStr for Net {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Net, String> {
-        let bad = || format!("{text:?} is no network; write ADDRESS/BITS, such as 10.0.0.0/8");
+        let bad = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
         let (start, bits) = text.split_once('/').unwrap_or((text, ""));
         let start: IpAddr = start.parse().map_err(|_| bad())?;
         let most = if start.is_ipv4() { 32 } else { 128 };

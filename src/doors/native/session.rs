@@ -122,7 +122,7 @@ impl Session {
         let request = head.request;
         let ask = Ask::from_byte(head.kind).ok_or(Fault::UnknownKind)?;
         if self.greeted == (ask == Ask::Hello) {
-            cx.hang_up("hello comes first, and once");
+            cx.hang_up("hello must be the first frame and may not be repeated");
             return Err(Fault::Malformed.into());
         }
         if request >= REQUEST_MAX {
@@ -295,7 +295,7 @@ impl Session {
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {
         if !self.greeted {
-            return cx.hang_up("no hello in time");
+            return cx.hang_up("timed out waiting for hello");
         }
         if self.client != 0 {
             cx.touch(RealmId::Core, self.client);

@@ -55,7 +55,7 @@ pub enum Room {
 
 impl Sessions {
     fn held<R>(&self, f: impl FnOnce(&mut Held) -> R) -> R {
-        f(&mut self.0.lock().expect("nobody panics while counting"))
+        f(&mut self.0.lock().expect("the lock is not poisoned"))
     }
 
     /// Reserves a session for an address with the limit `most` (0 for none). Unless the result is `Room::None`, the caller must

@@ -67,11 +67,11 @@ impl Lane {
     }
 
     pub fn enter(&self, conn: ConnId, stats: Arc<ConnStats>) {
-        self.conns.lock().expect("nobody panics while listing").insert(conn, stats);
+        self.conns.lock().expect("the lock is not poisoned").insert(conn, stats);
     }
 
     pub fn leave(&self, conn: ConnId) {
-        self.conns.lock().expect("nobody panics while listing").remove(&conn);
+        self.conns.lock().expect("the lock is not poisoned").remove(&conn);
     }
 }
 
@@ -131,7 +131,7 @@ impl Board {
     /// All connections of all lanes.
     pub fn conns(&self) -> Vec<Arc<ConnStats>> {
         let held = |lane: &Lane| -> Vec<Arc<ConnStats>> {
-            lane.conns.lock().expect("nobody panics while listing").values().cloned().collect()
+            lane.conns.lock().expect("the lock is not poisoned").values().cloned().collect()
         };
         self.lanes.iter().flat_map(held).collect()
     }

@@ -13,10 +13,10 @@ use super::{Zk, silence, wire};
 impl Session {
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
         let Ok(connect) = wire::Connect::read(body) else {
-            return cx.hang_up("a handshake that does not parse");
+            return cx.hang_up("malformed handshake");
         };
         if !cx.serving {
-            return cx.hang_up("no leader that a quorum follows");
+            return cx.hang_up("this node has no leader with a quorum");
         }
         let (low, high) = door.config.timeout_ms;
         self.timeout_ms = connect.timeout_ms.max(low).min(high);
@@ -43,14 +43,14 @@ impl Session {
             return;
         }
         if connect.password != Some(&wire::password(connect.session)[..]) {
-            door.refuse(self, cx.now, "session", b"", "a wrong session password");
-            return self.refuse(cx, "a wrong session password");
+            door.refuse(self, cx.now, "session", b"", "wrong session password");
+            return self.refuse(cx, "wrong session password");
         }
         // Close the session's previous connection on this lane, so that it sees no results of later requests.
         if let Some(old) = door.conns.insert(connect.session, cx.conn)
             && old != cx.conn
         {
-            cx.evict(old, "its session has a new connection");
+            cx.evict(old, "the session has a new connection");
         }
         self.phase = Phase::Opening;
         if has_locals && self.begin_local(door, cx, connect.session) {
@@ -75,10 +75,10 @@ impl Session {
         let zxid = door.saw(reply);
         let mut reader = Reader::new(&reply[8..]);
         let (Ok(0), Ok(id)) = (reader.i32(), reader.i64()) else {
-            return self.refuse(cx, "its session is unknown");
+            return self.refuse(cx, "the session is unknown");
         };
         if self.lost {
-            return cx.hang_up("its session is served elsewhere");
+            return cx.hang_up("the session has moved to another connection");
         }
         self.id = id as u64;
         door.conns.insert(self.id, cx.conn);

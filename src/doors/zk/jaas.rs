@@ -25,7 +25,7 @@ pub fn users(text: &str) -> Result<BTreeMap<String, String>, String> {
     let tokens = tokens(text)?;
     let begins = |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Sign('{')];
     let start = tokens.windows(2).position(begins);
-    let start = start.ok_or_else(|| format!("it has no section {SECTION} {{ ... }};"))?;
+    let start = start.ok_or_else(|| format!("the file has no section {SECTION} {{ ... }};"))?;
     let section = tokens[start + 2..].split(|token| *token == Token::Sign('}')).next().unwrap_or_default();
     let mut all = BTreeMap::new();
     for option in section.windows(3) {
@@ -35,11 +35,7 @@ pub fn users(text: &str) -> Result<BTreeMap<String, String>, String> {
             all.insert(user.to_owned(), value.clone());
         }
     }
-    if all.is_empty() {
-        Err(format!("its section {SECTION} has no {USER}NAME=\"PASSWORD\""))
-    } else {
-        Ok(all)
-    }
+    if all.is_empty() { Err(format!("section {SECTION} has no {USER}NAME=\"PASSWORD\"")) } else { Ok(all) }
 }
 
 fn tokens(text: &str) -> Result<Vec<Token>, String> {
@@ -49,11 +45,11 @@ fn tokens(text: &str) -> Result<Vec<Token>, String> {
         rest = if rest.starts_with("//") {
             rest.split_once('\n').map_or("", |(_, rest)| rest)
         } else if let Some(comment) = rest.strip_prefix("/*") {
-            comment.split_once("*/").ok_or("a comment in it has no end")?.1
+            comment.split_once("*/").ok_or("a comment has no end")?.1
         } else if first == '"' {
             let (mut value, mut chars) = (String::new(), after.char_indices());
             let end = loop {
-                match chars.next().ok_or("a quoted text in it has no end")? {
+                match chars.next().ok_or("a quoted string has no end")? {
                     (at, '"') => break at,
                     (_, '\\') => value.extend(chars.next().map(|(_, escaped)| escaped)),
                     (_, plain) => value.push(plain),

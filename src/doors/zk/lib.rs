@@ -317,7 +317,7 @@ impl Door for Zk {
     fn on_serving(&mut self, _: &mut Session, cx: &mut Cx<'_>) {
         // Disconnect as ZooKeeper does, so that clients move their sessions to a server that has a leader.
         if !cx.serving {
-            cx.hang_up("no leader that a quorum follows");
+            cx.hang_up("this node has no leader with a quorum");
         }
     }
 
@@ -362,9 +362,9 @@ impl Door for Zk {
                 self.look_again(crowd, |_| true);
             }
             match change {
-                Change::Ended { session } => self.hang_up_on(session, "its session has ended", crowd),
+                Change::Ended { session } => self.hang_up_on(session, "the session has ended", crowd),
                 Change::Moved { session, origin } if origin != self.origin.0 => {
-                    self.hang_up_on(session, "its session is served elsewhere", crowd);
+                    self.hang_up_on(session, "the session has moved to another connection", crowd);
                 }
                 Change::Moved { .. } => {}
                 _ if self.watches.is_empty() && !self.telling => {}
@@ -437,7 +437,7 @@ impl Door for Zk {
     }
 
     fn on_gone(&mut self, _: RealmId, id: u64, crowd: &mut impl Crowd<Session>) {
-        self.hang_up_on(id, "its session has expired", crowd);
+        self.hang_up_on(id, "the session has expired", crowd);
     }
 
     fn serves(&self, realm: RealmId) -> bool {

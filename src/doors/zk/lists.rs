@@ -24,7 +24,7 @@ impl<T> Slot<T> {
     /// Builds the list if there is a new request. Otherwise the check costs two atomic loads.
     pub fn fill(&self, asked: u64, make: impl FnOnce() -> T) {
         if self.answers.load(Ordering::Relaxed) != asked {
-            *self.list.lock().expect("nobody panics while listing") = Some(make());
+            *self.list.lock().expect("the lock is not poisoned") = Some(make());
             self.answers.store(asked, Ordering::Release);
         }
     }
@@ -34,7 +34,7 @@ impl<T> Slot<T> {
     }
 
     fn take(&self) -> Option<T> {
-        self.list.lock().expect("nobody panics while listing").take()
+        self.list.lock().expect("the lock is not poisoned").take()
     }
 }
 

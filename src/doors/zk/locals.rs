@@ -79,7 +79,7 @@ impl Register {
     }
 
     fn live(&self) -> std::sync::MutexGuard<'_, Live> {
-        self.live.lock().expect("nobody panics with it")
+        self.live.lock().expect("the lock is not poisoned")
     }
 
     pub fn open(&self, node: NodeId, now: Nanos) -> u64 {

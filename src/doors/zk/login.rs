@@ -29,13 +29,11 @@ impl Session {
         let login = auth::take(scheme, shown, address.as_bytes(), super_digest, &mut self.ids);
         match login {
             Login::Taken => {}
-            Login::Super => {
-                tell(self, "auth", b"super", |act| act.log("done", "may do everything from now on"))
-            }
+            Login::Super => tell(self, "auth", b"super", |act| act.log("done", "authenticated as superuser")),
             Login::WrongSuper => {
-                door.refuse(self, now, "auth", b"super", "the super user's name with another password");
+                door.refuse(self, now, "auth", b"super", "wrong password for the superuser");
             }
-            Login::Refused => door.refuse(self, now, "auth", scheme, "no such scheme here, or too many ids"),
+            Login::Refused => door.refuse(self, now, "auth", scheme, "unsupported scheme, or too many ids"),
         }
         login != Login::Refused
     }
@@ -45,7 +43,7 @@ impl Session {
     pub(super) fn on_sasl(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> (i32, Vec<u8>) {
         let mut body = Vec::new();
         let Some(users) = door.users.clone() else {
-            door.refuse(self, now, "sasl", b"", "zk-sasl names no users");
+            door.refuse(self, now, "sasl", b"", "SASL is not configured; see --zk-sasl");
             body.put_nullable(None);
             return (code::OK, body);
         };
@@ -64,9 +62,7 @@ impl Session {
         match proven {
             Ok(Proven { user, reply }) if self.ids.add(Scheme::Sasl, user.as_bytes()) => {
                 if is_super(&user) && self.ids.add(Scheme::Super, b"") {
-                    tell(self, "sasl", user.as_bytes(), |act| {
-                        act.log("done", "may do everything from now on")
-                    });
+                    tell(self, "sasl", user.as_bytes(), |act| act.log("done", "authenticated as superuser"));
                 }
                 body.put_bytes(&reply);
                 (code::OK, body)

@@ -143,13 +143,13 @@ fn body(command: &str, board: &Board, config: &Config, now_ms: u64) -> Result<Va
             let state = if board.mode() == Mode::Standalone { "" } else { "broadcast" };
             json!({ "voting": votes, "zabstate": state })
         }
-        "voting_view" => return Err("read /zookeeper/config, or ask /status"),
-        "last_snapshot" => return Err("ask /status for the snapshot that the log stands on"),
-        _ => return Err("not on this page; ask with the four-letter word of this command"),
+        "voting_view" => return Err("not supported; read /zookeeper/config or /status"),
+        "last_snapshot" => return Err("not supported; /status shows the current snapshot"),
+        _ => return Err("not available as a page; use the four-letter word of this command"),
     })
 }
 
-const NOT_LISTED: &str = "a loop of this server did not answer in time; ask again";
+const NOT_LISTED: &str = "the server did not collect the list in time; try again";
 
 /// Keys the paths by signed decimal session id, as ZooKeeper does.
 fn by_session(paths: Paths) -> Map<String, Value> {

@@ -185,7 +185,7 @@ impl Session {
             Next::Look => return self.look_at_members(cx),
             Next::Ask(change) => return cx.change_members(change, 0),
             Next::Wait(until) => return door.changing.push((cx.conn, until)),
-            Next::HangUp => return cx.hang_up("the fate of a change of members is unknown"),
+            Next::HangUp => return cx.hang_up("the outcome of a membership change is unknown"),
             Next::Reply => None,
             Next::Refuse(refusal) => Some(refusal),
         };
@@ -193,13 +193,13 @@ impl Session {
         match (refused, answer) {
             (None, Answer::Found(reply)) => {
                 door.saw(reply);
-                tell(self, "reconfig", b"", |act| act.log("done", "the members are as was asked for"));
+                tell(self, "reconfig", b"", |act| act.log("done", "the membership was changed"));
                 // Omit the byte that holds the client's permission.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
             (refused, _) => {
                 if refused == Some(code::NO_AUTH) {
-                    door.refuse(self, cx.now, "reconfig", config::PATH, "its list permits it to others");
+                    door.refuse(self, cx.now, "reconfig", config::PATH, "denied by the ACL");
                 }
                 let zxid = door.zxid as i64;
                 wire::framed(self.out(cx), |out| {

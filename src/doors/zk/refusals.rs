@@ -34,7 +34,7 @@ impl Zk {
                     now,
                     op::name(asked),
                     b"",
-                    "zk-reconfig is off: members are changed by `quorate member`",
+                    "zk-reconfig is off; change members with `quorate member`",
                 );
                 return reply;
             }
@@ -42,7 +42,7 @@ impl Zk {
         }
         let (reply, path) = noted(reply);
         if let Some(path) = path {
-            self.refuse(session, now, op::name(asked), path, "its list permits it to others");
+            self.refuse(session, now, op::name(asked), path, "denied by the ACL");
         }
         reply
     }

@@ -52,13 +52,13 @@ impl Users {
 
     /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
     pub fn judge(&self, nonce: &str, response: &[u8]) -> Result<Proven, &'static str> {
-        let said = directives(response).ok_or("a response that does not parse")?;
+        let said = directives(response).ok_or("malformed response")?;
         let get = |key| said.get(key).map(String::as_str);
         let realm = get("realm").unwrap_or_default();
         let (Some(user), Some(cnonce), Some(uri), Some(shown)) =
             (get("username"), get("cnonce"), get("digest-uri"), get("response"))
         else {
-            return Err("a response without all that it needs");
+            return Err("the response lacks a required field");
         };
         if get("nonce") != Some(nonce) || get("nc") != Some("00000001") {
             return Err("a response to another challenge");
@@ -67,7 +67,7 @@ impl Users {
             return Err("a response for another service");
         }
         if !matches!(get("qop"), None | Some("auth")) {
-            return Err("it wants to sign or encrypt what follows");
+            return Err("SASL integrity and encryption are not supported");
         }
         let password = self.passwords.get(user).ok_or("no such user")?;
         let secret = [latin(user), b":".to_vec(), latin(realm), b":".to_vec(), latin(password)].concat();

@@ -68,26 +68,30 @@ impl Args {
             Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => {
                 (low as i32, high as i32)
             }
-            Some(_) => return Err(bad("zk-timeout-ms", "the shortest and the longest, as 4000,40000")),
+            Some(_) => {
+                return Err(bad("zk-timeout-ms", "expected the minimum and the maximum, such as 4000,40000"));
+            }
         };
         if self.zk_super.as_ref().is_some_and(|digest| !digest.contains(':')) {
-            return Err(bad("zk-super", "a user, a colon, the hash that ZooKeeper's clients would show"));
+            return Err(bad("zk-super", "expected USER:HASH, as in ZooKeeper's superDigest"));
         }
         let frame_max = self.zk_frame.unwrap_or(usual.frame_max);
         if !(1024..=FRAME_LIMIT).contains(&frame_max) {
             return Err(bad(
                 "zk-frame",
-                format!("from 1024 to {FRAME_LIMIT}: a request must fit into a batch"),
+                format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch"),
             ));
         }
         let demanded = self.zk_demand.iter().flatten().map(|name| match name.trim() {
             "sasl" if self.zk_sasl.is_none() => {
-                Err(bad("zk-demand", "nobody can log in by sasl: name a file of users with --zk-sasl"))
+                Err(bad("zk-demand", "sasl needs a file of users; set --zk-sasl"))
             }
             name => [Scheme::Sasl, Scheme::Digest, Scheme::X509, Scheme::Ip]
                 .into_iter()
                 .find(|scheme| scheme.name() == name.as_bytes())
-                .ok_or_else(|| bad("zk-demand", format!("{name:?} is none of sasl, digest, x509 and ip"))),
+                .ok_or_else(|| {
+                    bad("zk-demand", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
+                }),
         });
         let demanded = demanded.collect::<Result<_, _>>()?;
         let usual_settings = Settings::default();
@@ -191,7 +195,7 @@ impl quorate_door::Server for Server {
     fn numbers(&self, now: Nanos, text: &mut Text) {
         for (name, value) in pages::numbers(&self.board, now.0 / 1_000_000) {
             if value.is_number() {
-                text.foreign(&name, "Named as ZooKeeper names it.", value);
+                text.foreign(&name, "The ZooKeeper metric of the same name.", value);
             }
         }
     }

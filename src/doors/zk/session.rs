@@ -178,7 +178,7 @@ impl Session {
         }
         let until = self.heard.plus(silence(self.timeout_ms));
         if cx.now >= until {
-            return cx.hang_up("silent for its session's timeout");
+            return cx.hang_up("no request within the session timeout");
         }
         cx.alarm(until);
     }
@@ -200,7 +200,7 @@ impl Session {
             }
             let frame = match wire::take_frame(rest, door.config.frame_max) {
                 Err(_) => {
-                    cx.hang_up("a frame of impossible length");
+                    cx.hang_up("invalid frame length");
                     continue;
                 }
                 Ok(None) => break Stop::Frame(wire::frame_size(rest)),
@@ -242,7 +242,7 @@ impl Session {
         door.lane().received.add(1);
         if !door.config.words.iter().any(|known| known == word.name() || known == "*") {
             words::refuse(word, cx.out());
-            door.refuse(self, cx.now, "word", word.name().as_bytes(), "zk-words does not name it");
+            door.refuse(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-words");
             return cx.hang_up("a four-letter word that is not allowed");
         }
         if let Some(text) = words::at_once(word, door, cx.serving) {
@@ -258,10 +258,10 @@ impl Session {
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
         door.lane().received.add(1);
         let Ok((head, record)) = wire::Head::split(body) else {
-            return cx.hang_up("a request without a head");
+            return cx.hang_up("the request header is incomplete");
         };
         if !cx.serving {
-            return cx.hang_up("no leader that a quorum follows");
+            return cx.hang_up("this node has no leader with a quorum");
         }
         let is_login = matches!(head.code, op::AUTH | op::SASL);
         let is_let_in = is_login || self.is_let_in(door);
@@ -273,7 +273,7 @@ impl Session {
         let ready = |err, last| Step::Ready { err, body: Vec::new(), last };
         let step = match check(head.code, record, self.ids()) {
             _ if !is_let_in => {
-                door.refuse(self, cx.now, op::name(head.code), b"", "zk-demand names another way to log in");
+                door.refuse(self, cx.now, op::name(head.code), b"", "no id of a scheme listed in zk-demand");
                 ready(code::AUTH_REQUIRED, true)
             }
             Ok(Sort::Asked) if head.code == op::CLOSE_SESSION && self.scope == Scope::Local => {
@@ -395,12 +395,12 @@ impl Session {
 
     pub fn on_outcome(&mut self, door: &mut Zk, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
         let Outcome::Done { reply, .. } = outcome else {
-            return cx.hang_up("the fate of a write is unknown");
+            return cx.hang_up("the outcome of a write is unknown");
         };
         if token == RISEN {
             self.scope = Scope::Global;
             if reply.get(8..12) != Some(&[0; 4]) {
-                cx.hang_up("its session's id is taken");
+                cx.hang_up("the session id is already in use");
             }
             return;
         }
@@ -412,11 +412,11 @@ impl Session {
         let reply = door.heed(self, cx.now, item.code, reply);
         let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
         if err == code::SESSION_MOVED {
-            return cx.hang_up("its session is served elsewhere");
+            return cx.hang_up("the session has moved to another connection");
         }
         wire::write_reply(self.out(cx), item.xid, reply);
         if item.code == op::CLOSE_SESSION {
-            return self.part(cx, "the client said goodbye");
+            return self.part(cx, "the client closed its session");
         }
         self.pump(door, cx);
     }
@@ -556,7 +556,7 @@ impl Session {
     fn finish(&mut self, door: &mut Zk, cx: &mut Cx<'_>, item: Item) {
         self.count_reply(door, &item, cx.now);
         let (err, body, last) = match item.step {
-            Step::Hang => return self.part(cx, "a record that cannot be"),
+            Step::Hang => return self.part(cx, "invalid length in a request record"),
             Step::Ready { err, body, last } => (err, body, last),
             Step::Held(record) => {
                 self.held_bytes -= record.len();

@@ -31,7 +31,7 @@ impl Server {
             None => (value, None),
         };
         let first = peer.split('|').next().unwrap_or_default().trim();
-        let shape = || bad("HOST:PORT:PORT is needed, and perhaps :participant or :observer behind it");
+        let shape = || bad("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
         let (host, ports) = match first.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
             Some((host, ports)) => (host, ports),
             None => first.split_once(':').ok_or_else(shape)?,
@@ -46,11 +46,13 @@ impl Server {
             _ => return Err(shape()),
         };
         let [Ok(port), Ok(_)] = ports.map(str::parse::<u16>) else {
-            return Err(bad("its ports are no numbers"));
+            return Err(bad("the ports must be numbers"));
         };
         let client = client.map(|text| {
             let (host, port) = text.rsplit_once(':').unwrap_or((ANYWHERE, text));
-            port.parse().map(|port| (host.to_owned(), port)).map_err(|_| bad("its client port is no number"))
+            port.parse()
+                .map(|port| (host.to_owned(), port))
+                .map_err(|_| bad("the client port must be a number"))
         });
         let server = Server { id, host: host.to_owned(), port, votes, client: client.transpose()? };
         match Member::can_be_at(&server.address()) {

@@ -498,7 +498,7 @@ impl Store {
         for (key, record) in tables[NODES].ascend(Bound::Unbounded) {
             key.copy_to(&mut flat);
             if !flat.contains(&0) {
-                return Err("a key is no node's");
+                return Err("a znode's key is malformed");
             }
             let node = Node::checked(record).ok_or("a node's record is short")?;
             paths::path_of(&flat, &mut path);

@@ -88,10 +88,10 @@ impl<'a> Log<'a> {
         let (magic, version) = (reader.i32().map_err(short)?, reader.i32().map_err(short)?);
         reader.i64().map_err(short)?;
         if magic != MAGIC {
-            return Err(Damaged::new(0, "this is no log: it does not begin with ZKLG"));
+            return Err(Damaged::new(0, "not a ZooKeeper log: the file does not begin with ZKLG"));
         }
         if version != VERSION {
-            return Err(Damaged::new(4, format!("format {version}, {VERSION} is known")));
+            return Err(Damaged::new(4, format!("unsupported format {version}; expected {VERSION}")));
         }
         Ok(Some(Log { bytes, at: HEAD }))
     }
@@ -121,7 +121,7 @@ impl<'a> Log<'a> {
         }
         let found = adler32(body);
         if found != sum {
-            let what = format!("the entry's bytes sum up to {found:#x}, its head says {sum:#x}");
+            let what = format!("the entry has checksum {found:#x}, but its header says {sum:#x}");
             return Err(Damaged::new(self.at, what));
         }
         let entry = entry(body).map_err(|why| Damaged::malformed(self.at + 12, why))?;

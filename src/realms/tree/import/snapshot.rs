@@ -29,11 +29,11 @@ pub fn is_finished(bytes: &[u8]) -> bool {
 pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
     let mut at = Cursor { bytes, reader: Reader::new(bytes) };
     if at.i32()? != MAGIC {
-        return Err(Damaged::new(0, "this is no snapshot: it does not begin with ZKSN"));
+        return Err(Damaged::new(0, "not a ZooKeeper snapshot: the file does not begin with ZKSN"));
     }
     let version = at.i32()?;
     if version != VERSION {
-        return Err(Damaged::new(4, format!("format {version}, {VERSION} is known")));
+        return Err(Damaged::new(4, format!("unsupported format {version}; expected {VERSION}")));
     }
     at.i64()?;
     let mut state = State { zxid, ..State::default() };
@@ -113,14 +113,14 @@ impl<'a> Cursor<'a> {
         let offset = self.offset();
         let (sum, mark) = (self.i64()?, self.bytes()?);
         if mark != Some(b"/") {
-            return Err(Damaged::new(offset, "no seal where one must be"));
+            return Err(Damaged::new(offset, "the checksum is missing"));
         }
         let found = adler32(&self.bytes[..offset]);
         match found == sum {
             true => Ok(()),
             false => Err(Damaged::new(
                 offset,
-                format!("the bytes before it sum up to {found:#x}, the seal says {sum:#x}"),
+                format!("the data has checksum {found:#x}, but the file says {sum:#x}"),
             )),
         }
     }
@@ -155,7 +155,7 @@ impl<'a> Cursor<'a> {
         self.i64()?;
         let version = self.i32()?;
         if version >= 2 {
-            return Err(Damaged::new(offset, format!("{left} bytes behind the seal that nobody wrote")));
+            return Err(Damaged::new(offset, format!("{left} unexpected bytes after the checksum")));
         }
         self.bytes()?;
         self.seal()?;

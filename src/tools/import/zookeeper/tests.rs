@@ -154,7 +154,7 @@ fn what_is_damaged_is_refused_by_file_and_offset() {
         let why = broken(file, change).unwrap_err();
         assert!(words.iter().chain([&file]).all(|word| why.contains(word)), "{why}");
     };
-    refused("snapshot.f", &|bytes| bytes[0] = b'X', &["offset 0", "no snapshot"]);
+    refused("snapshot.f", &|bytes| bytes[0] = b'X', &["offset 0", "not a ZooKeeper snapshot"]);
     refused("snapshot.f", &|bytes| bytes[7] = 9, &["offset 4", "format 9"]);
     // Any damaged byte is detected, by the checksum, a length or the format.
     let whole = std::fs::read(captured().join("version-2/snapshot.f")).unwrap();
@@ -168,8 +168,8 @@ fn what_is_damaged_is_refused_by_file_and_offset() {
     );
 
     let begin = 16 + 12;
-    refused("log.11", &|bytes| bytes[begin + 30] ^= 1, &["offset 16", "sum up to"]);
-    refused("log.11", &|bytes| bytes[3] = b'X', &["offset 0", "no log"]);
+    refused("log.11", &|bytes| bytes[begin + 30] ^= 1, &["offset 16", "checksum"]);
+    refused("log.11", &|bytes| bytes[3] = b'X', &["offset 0", "not a ZooKeeper log"]);
     let (zxid, warnings) = broken("log.11", &|bytes| bytes.truncate(bytes.len() - 40)).unwrap();
     assert!(zxid == 0x20 && warnings[0].contains("not finished"), "{warnings:?}");
 
