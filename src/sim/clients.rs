@@ -314,7 +314,7 @@ impl Clients {
                 continue;
             }
             let Some(write) = writes.get(&read.value) else {
-                return Err(format!("a local read shows what nobody wrote: {read:?}"));
+                return Err(format!("a local read shows an unwritten value: {read:?}"));
             };
             let ahead = write.reply.is_some_and(|reply| reply.revision > read.revision);
             if write.register != read.register || ahead {

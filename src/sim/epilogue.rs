@@ -164,7 +164,7 @@ impl World {
             self.agenda.push_back((node, Some(Role::Voter)));
             self.enter(Phase::Rest); // Restart the time limit for catching up.
         } else if self.now.since(since) > NOTICE_MAX {
-            self.fail(format!("6: nobody refuses node {}, whose disk was put back to an old copy", voice.id));
+            self.fail(format!("6: node {} was restored from an old disk and is not rejected", voice.id));
         }
     }
 
@@ -233,7 +233,7 @@ impl World {
         let name = if lost.0 == 0 { "snapshot".into() } else { format!("batch {lost} ") };
         if let Some(why) = &self.epilogue.told {
             if !why.contains(&name) {
-                let why = format!("19: every copy of {name} is damaged, and what is said of it is: {why}");
+                let why = format!("19: every copy of {name} is damaged, but the report is: {why}");
                 return self.fail(why);
             }
             return self.enter(Phase::Over);
@@ -252,7 +252,7 @@ impl World {
             }
         }
         if too_long {
-            self.fail(format!("19: every copy of {name} is damaged, and nobody says so"));
+            self.fail(format!("19: every copy of {name} is damaged, and no node reports it"));
         }
     }
 
@@ -269,7 +269,7 @@ impl World {
             self.enter(Phase::Over);
         } else {
             let why = self.unrest();
-            self.fail(format!("19: what was decided is lost, so nobody can lead, and nobody says so: {why}"));
+            self.fail(format!("19: committed data is lost and no node can lead, but none reports it: {why}"));
         }
         true
     }

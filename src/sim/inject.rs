@@ -107,7 +107,7 @@ impl World {
             }
             Fault::Storm => self.undo(Undo::Storm(5)),
             Fault::Rot | Fault::BadSector | Fault::Rollback => self.damage(node, fault, long),
-            Fault::DeadDisk if self.machine(node).disk.lands_all => {} // This disk may hold the only intact copy of a batch that was corrupted elsewhere.
+            Fault::DeadDisk if self.machine(node).disk.lands_all => {} // The node would lose its snapshot.
             Fault::DeadDisk if self.rotted.is_some_and(|other| other != node) => {}
             Fault::DeadDisk => {
                 self.machine(node).disk.habits.dead = true;

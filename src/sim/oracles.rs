@@ -195,7 +195,7 @@ impl Oracles {
             }
             if self.decided().next() != index {
                 return Err(format!(
-                    "2: node {me} commits {index}, nobody has committed {}",
+                    "2: node {me} commits {index}, no node has committed {}",
                     self.decided().next()
                 ));
             }

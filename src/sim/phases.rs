@@ -48,7 +48,7 @@ impl World {
                 } else if spent > PEACE_MAX && !self.ends_unled() {
                     let leader = self.leader().map(|leader| self.doing(leader));
                     self.fail(format!(
-                        "32: {served} operations served in {} s of peace; changes still to be made: {:?}; {}; the \
+                        "32: {served} operations served in {} s without faults; changes still to be made: {:?}; {}; the \
                          leader: {}",
                         spent.0 / 1_000_000_000,
                         self.agenda,

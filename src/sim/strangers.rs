@@ -117,7 +117,7 @@ impl World {
         }
         hello.encode(&mut bytes);
         bytes.extend(words);
-        self.say(|| format!("  somebody tells node {to} to be node {from}"));
+        self.say(|| format!("  a stranger greets node {to} as node {from}"));
         self.net.now = self.now;
         let net = &mut self.net.of(stranger(at));
         net.send(conn, bytes);

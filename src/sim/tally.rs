@@ -153,7 +153,7 @@ impl Tally {
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
-                ("words of strangers that were not heard", self.unheard),
+                ("messages of strangers that were rejected", self.unheard),
                 ("orders of removed members that were refused", self.orders_refused),
             ];
         }
@@ -164,8 +164,8 @@ impl Tally {
                 ("answers to sessions", self.session_replies),
                 ("events of watches", self.session_events),
                 ("events that were missed", self.session_missed),
-                ("sessions that came back", self.session_returns),
-                ("sessions that ran out", self.sessions_expired),
+                ("sessions resumed", self.session_returns),
+                ("sessions that expired", self.sessions_expired),
             ];
         }
         if scheme == Scheme::Etcd {
@@ -174,10 +174,10 @@ impl Tally {
                 ("snapshot installs", self.installs),
                 ("answers to etcd's clients", self.etcd_replies),
                 ("events of their watches", self.etcd_events),
-                ("words of progress", self.etcd_progress),
+                ("progress notifications", self.etcd_progress),
                 ("watches overtaken by compaction", self.caller_compacted),
                 ("leases renewed", self.leases_renewed),
-                ("leases and sessions that ran out", self.leases_expired),
+                ("leases and sessions that expired", self.leases_expired),
             ];
         }
         if scheme == Scheme::Consul {
@@ -186,7 +186,7 @@ impl Tally {
                 ("snapshot installs", self.installs),
                 ("answers to Consul's clients", self.consul_replies),
                 ("answers to blocking queries", self.consul_news),
-                ("sessions and checks that ran out", self.consul_expired),
+                ("sessions and checks that expired", self.consul_expired),
                 ("probes of hosts and ports", self.consul_probes),
             ];
         }
@@ -198,10 +198,10 @@ impl Tally {
                 ("events of their watches", self.caller_events),
                 ("requests that they sent again", self.caller_resent),
                 ("watches overtaken by compaction", self.caller_compacted),
-                ("leases and sessions that ran out", self.leases_expired),
+                ("leases and sessions that expired", self.leases_expired),
                 ("answers to ZooKeeper's clients", self.keeper_replies),
                 ("events of their watches", self.keeper_events),
-                ("containers and TTL nodes that went", self.nodes_reaped),
+                ("containers and TTL nodes removed", self.nodes_reaped),
                 ("multis that failed", self.multis_failed),
             ];
         }
@@ -223,11 +223,11 @@ impl Tally {
             ("reads answered by the lease", self.reads_by_clock),
             ("crashes in recovery", self.crashes_in_recovery),
             ("writes that landed after their process", self.late_writes),
-            ("whole disks put back", self.disks_put_back),
-            ("of them, disks that nobody remembered", self.copies_let_in),
+            ("disks restored from old copies", self.disks_put_back),
+            ("of them, disks that no member remembered", self.copies_let_in),
             ("batches of which all copies were lost", self.all_copies_lost),
             ("clusters of which all snapshots were lost", self.all_snapshots_lost),
-            ("changes refused for want of disk space", self.refused_full),
+            ("changes refused for lack of disk space", self.refused_full),
         ]
     }
 }
@@ -246,7 +246,7 @@ impl fmt::Display for Tally {
         }
         let rest = [
             ("operations answered", self.acked),
-            ("operations of unknown fate", self.unknown),
+            ("operations with unknown outcome", self.unknown),
             ("faults injected", self.faults),
             ("crashes", self.crashes),
             ("torn writes", self.torn_writes),
@@ -262,9 +262,9 @@ impl fmt::Display for Tally {
             ("requests sent again by clients", self.resent),
             ("lost batches settled by vote", self.settled),
             ("worlds that ended without a copy of an undecided batch", self.dead_ends),
-            ("worlds that nobody could lead any more", self.impasses),
-            ("nodes that said so, then or for a while", self.alarms),
-            ("worlds in which whoever had a whole log lost its state", self.states_lost),
+            ("worlds in which no node could lead", self.impasses),
+            ("reports that no node can lead", self.alarms),
+            ("worlds in which all complete logs lost their snapshots", self.states_lost),
             ("searches given up", self.searches_given_up),
             ("events", self.events),
         ];

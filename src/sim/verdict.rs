@@ -45,7 +45,7 @@ impl World {
         let Some(leader) = self.leader() else {
             let all =
                 self.replicas().map(|(node, _, replica)| format!("\n  {node}: {}", replica.doing(None)));
-            return format!("nobody leads{}", all.collect::<String>());
+            return format!("there is no leader{}", all.collect::<String>());
         };
         let decided = self.oracles.decided();
         for (node, applied, replica) in self.replicas() {

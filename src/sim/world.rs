@@ -491,7 +491,7 @@ impl World {
         let again = turn.again;
         machine.spins = if turn.again || turn.deadline <= local { machine.spins + 1 } else { 0 };
         if machine.spins > SPINS_MAX {
-            let why = format!("36: node {node} turns and turns: {}", self.doing(node));
+            let why = format!("36: node {node} is in a busy loop: {}", self.doing(node));
             return self.fail(why);
         }
         let deadline = machine.clock.global(turn.deadline);
@@ -547,9 +547,8 @@ impl World {
         }
         let promised = replica.promised();
         if promised.0 >= ABSURD {
-            return self.fail(format!(
-                "6: node {node} has promised epoch {promised}, of which only strangers speak"
-            ));
+            return self
+                .fail(format!("6: node {node} has promised epoch {promised}, which came from a stranger"));
         }
         let Some(why) = process.core.order.halted().map(str::to_owned) else { return };
         self.say(|| format!("node {node} halts: {why}"));

@@ -277,7 +277,7 @@ impl Caller {
             }
             Say::Reply => {
                 common.tally.replies += 1;
-                let asked = self.asked.remove(&number).ok_or("a reply to nothing")?;
+                let asked = self.asked.remove(&number).ok_or("a reply without a request")?;
                 self.line.waits_since = now;
                 return self.on_reply(now, number, asked, body, common, out);
             }
@@ -482,7 +482,7 @@ impl Talks for Caller {
         let lacks = |watch: &Watch| {
             let changes = common.judge.model.changes.get(watch.at..)?;
             let missed = changes.iter().find(|rec| watch.wants(rec))?;
-            Some(format!("client {} watches and was not told of {}", self.line.at, short(missed)))
+            Some(format!("client {} watches and did not receive {}", self.line.at, short(missed)))
         };
         self.watches.values().find_map(lacks)
     }
@@ -522,7 +522,7 @@ impl Watch {
                 };
                 if expected.is_none_or(|change| **change != rec(record)) {
                     return Err(format!(
-                        "26: a watch is told of {}, next is {}",
+                        "26: a watch received {} instead of {}",
                         short(&record),
                         short(&expected)
                     ));

@@ -50,10 +50,10 @@ impl Told {
     /// Checks and records an observed value. `floor` is the lowest index allowed, given the responses before this request.
     fn show(&mut self, key: &str, index: u64, value: &str, floor: u64) -> Verdict {
         if index < floor {
-            return Err(format!("12: {key} is shown as of index {index}, {floor} had been told before"));
+            return Err(format!("12: {key} is shown as of index {index}, {floor} was seen before"));
         }
         if self.undone.contains(value) {
-            return Err(format!("5: {key} has the value of a write that was said not to be done"));
+            return Err(format!("5: {key} has the value of a write that was reported as failed"));
         }
         let known = self.values.entry((key.into(), index)).or_insert_with(|| value.into());
         if known != value {
@@ -153,7 +153,7 @@ impl Consul {
     }
 
     fn on_response(&mut self, now: Nanos, response: &Response, common: &mut Common) -> Verdict {
-        let asked = self.asked.take().ok_or("a response to nothing")?;
+        let asked = self.asked.take().ok_or("a response without a request")?;
         common.tally.consul_replies += 1;
         if response.status >= 500 {
             match asked {

@@ -368,7 +368,7 @@ impl Etcd {
                 common.judge.judge_lock(&self.lock, revision)?;
                 return self.show(revision, common);
             }
-            None => return Err("a response to nothing".into()),
+            None => return Err("a response without a request".into()),
         }
         Ok(())
     }
@@ -382,7 +382,7 @@ impl Etcd {
                 Err(format!("a stream ends with {code}: {text}"))
             };
         }
-        let asked = self.asked.remove(&stream).ok_or("the end of nothing")?;
+        let asked = self.asked.remove(&stream).ok_or("an unknown stream has ended")?;
         let wrong = |what: &str| Err(format!("12: {what} ends with {code}: {text}"));
         common.tally.etcd_replies += 1;
         match (code, asked) {
@@ -426,7 +426,7 @@ impl Etcd {
 
     /// Invariant 24: every acknowledged renewal is in the log.
     fn on_renewed(&mut self, message: &[u8], common: &mut Common) -> Verdict<u64> {
-        let (lease, before) = self.renewing.pop_front().ok_or("a renewal that nobody has asked for")?;
+        let (lease, before) = self.renewing.pop_front().ok_or("a renewal response without a request")?;
         let (named, ttl) = (number_in(message, 2), number_in(message, 3));
         common.tally.etcd_replies += 1;
         if named != lease {
@@ -456,7 +456,7 @@ impl Etcd {
         let [created, canceled, compacted] = [3, 4, 5].map(|field| number_in(message, field));
         let judge = &common.judge;
         if created != 0 {
-            let mut watch = self.creating.pop_front().ok_or("30: a watch is there that nobody wants")?;
+            let mut watch = self.creating.pop_front().ok_or("30: a watch was created without a request")?;
             if canceled == 0 {
                 watch.on_created(judge, revision);
                 self.watches.insert(id, watch);
@@ -556,6 +556,6 @@ impl Talks for Etcd {
     fn lacks(&self, common: &Common) -> Option<String> {
         let mut watches = self.watches.values().filter(|watch| !watch.ends);
         let missed = watches.find_map(|watch| watch.lacks(&common.judge.model, u64::MAX))?;
-        Some(format!("client {} watches and was not told of {}", self.line.at, short(missed)))
+        Some(format!("client {} watches and did not receive {}", self.line.at, short(missed)))
     }
 }

@@ -86,7 +86,10 @@ impl Judge {
             return Ok(());
         }
         if head.index > self.next {
-            return Err(format!("10: batch {} is applied, and nobody has applied {}", head.index, self.next));
+            return Err(format!(
+                "10: batch {} is applied, but no node has applied {}",
+                head.index, self.next
+            ));
         }
         self.next = head.index.next();
         if batch.has(flag::OPEN) {
@@ -354,7 +357,7 @@ impl Judge {
 
     /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
     pub fn judge_read(&self, query: &Query, body: &[u8]) -> Verdict<(u64, Option<Vec<u8>>)> {
-        let reply = Reply::take(&mut &body[..]).ok_or("an answer that is none")?;
+        let reply = Reply::take(&mut &body[..]).ok_or("a malformed answer")?;
         let revision = reply.revision;
         if revision > self.model.revision {
             return Err(format!("12: a read shows revision {revision}, the log has {}", self.model.revision));

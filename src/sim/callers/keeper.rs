@@ -312,7 +312,7 @@ impl Keeper {
         if expected {
             Ok(())
         } else {
-            Err(format!("26: event {what} of {path} at zxid {zxid} is no watch's next"))
+            Err(format!("26: event {what} of {path} at zxid {zxid} was not expected"))
         }
     }
 
@@ -325,7 +325,7 @@ impl Keeper {
             let due = if *lasts { due.take(usize::MAX) } else { due.take(1) };
             let count = due.clone().count();
             if let Some(event) = due.into_iter().find(|event| event.may_see(ids.ids())) {
-                untold = Some(format!("26: zxid {zxid} is shown, and a watch was not told of {event:?}"));
+                untold = Some(format!("26: zxid {zxid} is shown, and a watch did not receive {event:?}"));
             }
             since.at += count;
             count == 0 || *lasts
@@ -435,7 +435,7 @@ impl Talks for Keeper {
             let events = tree.events(*on, path).get(since.at..).unwrap_or_default();
             let due = if *lasts { events } else { &events[..events.len().min(1)] };
             let event = due.iter().find(|event| event.may_see(self.ids.ids()))?;
-            Some(format!("ZooKeeper client {} watches and was not told of {event:?}", self.line.at))
+            Some(format!("ZooKeeper client {} watches and did not receive {event:?}", self.line.at))
         })
     }
 }

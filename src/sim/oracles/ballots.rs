@@ -94,7 +94,7 @@ impl Oracles {
         let learns = replica.config().members().iter().any(learns);
         if !named.contains(&replica.voice()) && !open.contains(&me) && !learns {
             return Err(format!(
-                "6: node {} votes in epoch {epoch}, and no configuration names it: whoever had its id before may \
+                "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk with its id may \
                  have voted, too",
                 replica.voice()
             ));

@@ -206,7 +206,7 @@ impl World {
                 let left = guest.client.leaves();
                 let out = if left { Vec::new() } else { guest.client.talk(now, eager, known) };
                 if guest.client.leaves() && !left {
-                    self.say(|| format!("  guest {at} says goodbye"));
+                    self.say(|| format!("  guest {at} closes its session"));
                     guests.roll.leaves(guest.client.session.id);
                 }
                 if !out.is_empty() {

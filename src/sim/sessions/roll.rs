@@ -235,7 +235,7 @@ impl Roll {
         match self.sessions.iter().find(|(_, entry)| entry.confirmed && overdue(entry)) {
             None => Ok(()),
             Some((id, entry)) => Err(format!(
-                "24: session {id:x} of {} ms lives {} ms after anybody heard it, {} ms into the reign of node {leader}",
+                "24: session {id:x} of {} ms lives {} ms after its last heartbeat, {} ms into the epoch of node {leader}",
                 self.timeout.as_millis(),
                 now.since(entry.heard).as_millis(),
                 now.since(since).as_millis()

@@ -196,7 +196,7 @@ impl Talks for Host {
         self.inbox.extend_from_slice(bytes);
         while let Some(response) = take(&mut self.inbox)? {
             self.line.waits_since = now;
-            let asked = self.asked.take().ok_or("a response to nothing")?;
+            let asked = self.asked.take().ok_or("a response without a request")?;
             common.tally.consul_replies += 1;
             match (asked, response.status) {
                 (Asked::Register(service), 200) => {

@@ -123,7 +123,7 @@ impl Roll {
     pub fn show(&mut self, question: usize, index: u64, content: u128, floor: u64) -> Verdict {
         let what = QUESTIONS[question].0;
         if index < floor {
-            return Err(format!("28: {what} is shown at index {index}, {floor} had been told before"));
+            return Err(format!("28: {what} is shown at index {index}, {floor} was seen before"));
         }
         if *self.shown.entry((question, index)).or_insert(content) != content {
             return Err(format!("28: {what} has two contents at index {index}"));
@@ -241,7 +241,7 @@ impl Roll {
             let spoke = life.map(|life| life.spoke).or(self.since.get(id).copied()).unwrap_or(now);
             match now > spoke.max(floor).plus(span).plus(LATE) {
                 true => Err(format!(
-                    "24: {what} {id} of {} ms lives {} ms after anybody spoke of it",
+                    "24: {what} {id} of {} ms lives {} ms after its last renewal",
                     span.as_millis(),
                     now.since(spoke).as_millis()
                 )),
@@ -308,7 +308,7 @@ impl Roll {
             let last = all.copied().max().unwrap_or(Nanos(0));
             if now > last.max(since).plus(INTERVAL).plus(LATE) {
                 let span = now.since(last.max(since)).as_millis();
-                return Err(format!("O: nobody has looked after check {} for {span} ms", check.id));
+                return Err(format!("O: no server has probed check {} for {span} ms", check.id));
             }
             let turned = self.turned.get(&port).copied().unwrap_or(Nanos(0)).max(since);
             let is_shut = self.shut.contains(&port);
@@ -335,7 +335,7 @@ impl Roll {
 fn judge_end(what: &str, life: &Life, now: Nanos) -> Verdict {
     match life.is_safe(now) {
         true => Err(format!(
-            "24: {what} of {} ms ends {} ms after its owner spoke, {} ms before its time",
+            "24: {what} of {} ms ends {} ms after its last renewal, {} ms before its time",
             life.span.as_millis(),
             now.since(life.spoke).as_millis(),
             life.safe.since(now).as_millis()

@@ -108,7 +108,7 @@ impl Talks for Watcher {
         self.inbox.extend_from_slice(bytes);
         while let Some(response) = take(&mut self.inbox)? {
             self.line.waits_since = now;
-            let asked = self.asked.take().ok_or("a response to nothing")?;
+            let asked = self.asked.take().ok_or("a response without a request")?;
             let roll = &mut common.consul.roll;
             roll.parked.remove(&self.line.at);
             if response.status >= 500 {

@@ -105,7 +105,7 @@ impl Watch {
             if expected.is_none_or(|change| **change != told)
                 || (number_in(event, 1) != 0) != (told.version == 0)
             {
-                return Err(format!("30: a watch is told of {}, next is {}", short(&told), short(&expected)));
+                return Err(format!("30: a watch received {} instead of {}", short(&told), short(&expected)));
             }
             let before =
                 fields(event).find(|(number, _)| *number == 3).map(|(_, before)| rec(before.bytes()));
@@ -124,7 +124,7 @@ impl Watch {
         }
         let shown = revision(response);
         if number_in(response, 7) != 0 {
-            return if self.in_parts { Ok(count) } else { Err("30: a part for who wants none".into()) };
+            return if self.in_parts { Ok(count) } else { Err("30: an unrequested fragment".into()) };
         }
         if last > 0 {
             if let Some(missing) = self.lacks(model, last) {
@@ -142,7 +142,7 @@ impl Watch {
     pub fn on_progress(&mut self, judge: &Judge, revision: u64) -> Verdict {
         if let Some(missing) = self.lacks(&judge.model, revision) {
             return Err(format!(
-                "30: a watch is said to be at revision {revision}, and was not told of {}",
+                "30: a watch is said to be at revision {revision}, and did not receive {}",
                 short(missing)
             ));
         }
