@@ -1,12 +1,12 @@
-//! Deliberate bugs, to prove that the simulator finds them. They exist only under the cargo feature `planted`;
-//! without it `is` is a constant `false` and the branch is gone from what ships.
+//! Deliberate bugs, to prove that the simulator finds them. They exist only with the Cargo feature `planted`. Without it, `is`
+//! always returns `false` and the compiler removes the branch.
 //!
-//! A bug stands where the mistake would be made: `if planted::is(Bug::AckBeforeFlush) { .. }`. One world runs on
-//! one thread, so the choice is the thread's own.
+//! Each bug is placed where a programmer would make the mistake: `if planted::is(Bug::AckBeforeFlush) { .. }`. A simulated world
+//! runs on one thread, so the active bug is thread-local.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
-        /// A mistake that somebody could make, by the name that `--bug` takes.
+        /// A plausible programming mistake. `--bug` selects it by name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
@@ -25,49 +25,49 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// Journal: a batch is called durable when its write starts.
+    /// Journal: a batch is reported as durable when its write starts.
     AckBeforeFlush = "ack-before-flush",
-    /// Journal: a slot that fails its checksum is taken for one never written.
+    /// Journal: a slot that fails its checksum is treated as never written.
     NackCorruptSlot = "nack-corrupt-slot",
-    /// Journal: recovery ends the log at the first bad checksum, watermark or not.
+    /// Journal: recovery ends the log at the first bad checksum, even below the watermark.
     CutAtFirstBadSum = "cut-at-first-bad-sum",
     /// Journal: the acknowledgement does not wait for the header copy.
     AckWithoutHeader = "ack-without-header",
-    /// Journal: a valid batch of another index is accepted where it lies.
+    /// Journal: a valid batch is accepted in the slot of another index.
     SkipPositionCheck = "skip-position-check",
     /// Journal: a batch that does not chain to its predecessor is accepted.
     SkipChainCheck = "skip-chain-check",
-    /// Journal: a cut does not wait for writes in flight.
+    /// Journal: a truncation does not wait for writes in flight.
     LateWriteOnReusedSlot = "late-write-on-reused-slot",
     /// Journal: a completion of an earlier epoch counts for this one.
     SkipCompletionFence = "skip-completion-fence",
-    /// Journal: a failed write is taken for done.
+    /// Journal: a failed write is treated as successful.
     ForgiveFailedFlush = "forgive-failed-flush",
     /// Journal: marks are reported durable before they are.
     MarkBeforeFlush = "mark-before-flush",
     /// Journal: recovery takes the oldest valid superblock copy, not the newest.
     OldestSuperblock = "oldest-superblock",
-    /// Journal: recovery takes every damaged slot for one that power loss tore.
+    /// Journal: recovery treats every damaged slot as torn by a power loss.
     IgnoreWatermark = "ignore-watermark",
-    /// Journal: a segment's frames are taken to end at the first slot without one.
+    /// Journal: recovery stops reading a segment's frames at the first empty slot.
     EndAtFirstGap = "end-at-first-gap",
-    /// Journal: the log is read while writes of the process before may still land.
+    /// Journal: the log is read while writes of the previous process may still be in flight.
     ReadBeforeLanded = "read-before-landed",
     /// Journal: each generation of the superblock overwrites the one before.
     OverwriteSuperblock = "overwrite-superblock",
     /// Journal: each opening of a directory promises a new epoch.
     PromiseAtOpen = "promise-at-open",
-    /// Journal: durable means "this write is", though an earlier one is still under way.
+    /// Journal: a write is reported as durable while an earlier write is still in flight.
     AckWithGap = "ack-with-gap",
-    /// Store: segments are recycled above the point that was asked for.
+    /// Store: segments are recycled beyond the requested index.
     RecycleTooMuch = "recycle-too-much",
-    /// Store: a repaired batch is whole in memory only.
+    /// Store: a batch is repaired in memory but not on disk.
     RepairInMemory = "repair-in-memory",
     /// Order: a snapshot that does not load is removed before another is loaded.
     DropBeforeLoaded = "drop-before-loaded",
-    /// Agreement: a start removes the snapshots beside the log's own unread.
+    /// Agreement: at startup, all snapshots except the log's base are removed without being read.
     DebrisUnread = "debris-unread",
-    /// Store: a snapshot is called verified without the read-back.
+    /// Store: a snapshot counts as verified without being read back.
     SkipReadBack = "skip-read-back",
     /// Agreement: the history epoch is raised before its data is durable.
     HistoryBeforeData = "history-before-data",
@@ -85,11 +85,11 @@ bugs! {
     CountOldEpochs = "count-old-epochs",
     /// Agreement: match positions survive a change of epoch.
     KeepMatches = "keep-matches",
-    /// Agreement: acknowledgements count whatever epoch they carry.
+    /// Agreement: acknowledgements count regardless of their epoch.
     SkipAckEpoch = "skip-ack-epoch",
-    /// Agreement: commits are counted by the configuration before the one in force.
+    /// Agreement: commits are counted with the previous configuration.
     CountWrongConfig = "count-wrong-config",
-    /// Agreement: learners count.
+    /// Agreement: learners count towards the quorum.
     CountLearners = "count-learners",
     /// Agreement: a truncated configuration stays in force.
     KeepTruncatedConfig = "keep-truncated-config",
@@ -97,175 +97,175 @@ bugs! {
     TwoChangesAtOnce = "two-changes-at-once",
     /// Agreement: a slot that is proven absent gets an empty batch of the epoch before.
     FillAbsentSlot = "fill-absent-slot",
-    /// Agreement: whoever has lost its state never leads, though it alone can complete the others' logs.
+    /// Agreement: a node that has lost its state never leads, even if only it can complete the other logs.
     LeadWithStateOnly = "lead-with-state-only",
-    /// Agreement: what was lost on its way to a follower, or what it lacked from the start, is not sent again.
+    /// Agreement: the leader does not resend batches that a follower is missing.
     NeverResend = "never-resend",
-    /// Agreement: a follower commits what the leader has, though its own log may differ.
+    /// Agreement: a follower adopts the leader's commit index although its own log may differ.
     CommitUnmatched = "commit-unmatched",
-    /// Agreement: the leader sends no check of the entry before.
+    /// Agreement: a follower does not check an append against the preceding entry.
     SkipPrevCheck = "skip-prev-check",
-    /// Agreement: a read index is answered without asking anybody.
+    /// Agreement: a read index is answered without confirmation by a quorum.
     ReadWithoutQuorum = "read-without-quorum",
-    /// Agreement: the epoch is not looked at again when a read index returns.
+    /// Agreement: the epoch is not checked again when a read index returns.
     SkipReadEpoch = "skip-read-epoch",
     /// Agreement: a read index is answered before this epoch's first batch is committed.
     ReadBeforeOpen = "read-before-open",
     /// Agreement: answers to probes sent before the ticket count for it.
     CountEarlyProbes = "count-early-probes",
-    /// Agreement: the lease goes on after an heir was told to take over.
+    /// Agreement: the leader keeps its lease after it has started a leadership transfer.
     LeaseOutlivesTransfer = "lease-outlives-transfer",
-    /// Agreement: a leader's end, once heard of, ends what binds this node to it.
+    /// Agreement: a hint that the leader has died releases a follower from the lease.
     LeaseIgnoresHint = "lease-ignored-by-hints",
-    /// Agreement: a node that has just started is not bound by what it may have heard before.
+    /// Agreement: a restarted node ignores the lease that it may have granted before the restart.
     LeaseForgottenByRestart = "lease-forgotten-by-restart",
-    /// Agreement: whoever has the link's other end is listened to, member or not.
+    /// Agreement: messages from non-members are accepted.
     HearStrangers = "hear-strangers",
-    /// Agreement: members that this node's own log does not name yet are not listened to.
+    /// Agreement: messages are ignored if this node's log does not list their sender as a member yet.
     DeafToNewMembers = "deaf-to-new-members",
     /// Apply: batches are applied when appended, not when committed.
     ApplyUncommitted = "apply-uncommitted",
     /// Apply: reads are answered at once, before their ticket is applied.
     SkipReadWait = "skip-read-wait",
-    /// Apply: a snapshot names another index than the one that its state is of.
+    /// Apply: a snapshot records an index that does not match its state.
     SnapshotWrongIndex = "snapshot-wrong-index",
-    /// A snapshot counts for the cluster while this node's log does not reach as far on its disk.
+    /// A snapshot counts for the cluster before this node's log is durable up to the snapshot's index.
     SnapshotBeforeLog = "snapshot-before-log",
-    /// Follower: what has been received is acknowledged as durable.
+    /// Follower: batches are acknowledged as durable as soon as they are received.
     AckReceived = "ack-received",
-    /// ZooKeeper door: events and replies go out in front of a long read that was answered from an earlier state.
+    /// ZooKeeper door: events and replies overtake a long read that was answered from an earlier state.
     OvertakeLongRead = "overtake-long-read",
     /// Apply: the last good snapshot is removed before the new one is verified.
     PurgeLastSnapshot = "purge-last-snapshot",
-    /// Apply: the batch behind a loaded snapshot is left out.
+    /// Apply: the first batch after a loaded snapshot is skipped.
     SkipAfterSnapshot = "skip-after-snapshot",
-    /// Apply: a request that its client sends again is carried out again.
+    /// Apply: a request that its client retries is executed twice.
     ForgetRequests = "forget-requests",
     /// Apply: a command that its edge sends again is applied again.
     ApplyTwice = "apply-twice",
-    /// Apply: a node's boots are told apart by their numbers, which begin with a clock.
+    /// Apply: a node's boots are ordered by their boot counts, which start from a clock value.
     FenceByClock = "fence-by-clock",
-    /// Apply: something of this node's own gets into the state.
+    /// Apply: a node-local value enters the replicated state.
     ApplyOwnClock = "apply-own-clock",
-    /// State machine: a command does what this build's newest level says, not what the cluster has agreed on.
+    /// State machine: commands run at this build's newest feature level instead of the cluster's level.
     ApplyOwnLevel = "apply-own-level",
-    /// Tree: whether a session has moved, or is over, is not looked at when its write is applied.
+    /// Tree: a write is applied even if its session has moved or ended.
     WriteAfterMove = "write-after-move",
-    /// Tree: a session that runs out leaves its ephemerals.
+    /// Tree: an expired session leaves its ephemerals.
     KeepEphemerals = "keep-ephemerals",
-    /// Tree: watchers are told of what a failed multi had done before it failed.
+    /// Tree: watchers receive events for the rolled-back operations of a failed multi.
     TellFailedMulti = "tell-failed-multi",
-    /// Tree: a failed multi that had deleted a node leaves its list of access without this user.
+    /// Tree: rolling back a deletion in a failed multi does not restore the reference count of the node's ACL.
     ForgetListUser = "forget-list-user",
-    /// Tree: sequential names are numbered by the children that there are, not by those that there have been.
+    /// Tree: sequential names are numbered by the current children instead of all children ever created.
     NumberByChildren = "number-by-children",
-    /// Tree: ephemerals that go with their session stay in the usage of their quota.
+    /// Tree: ephemerals that are deleted with their session still count towards their quota.
     KeepQuotaUsage = "keep-quota-usage",
-    /// Tree: which paths have quotas is not worked out again after a load.
+    /// Tree: the set of paths with quotas is not rebuilt after a snapshot is loaded.
     LoseQuotasByLoad = "lose-quotas-by-load",
-    /// Tree: a TTL node that was written while its end was on the way goes nevertheless.
+    /// Tree: a TTL node is deleted even if it was written after its expiry was proposed.
     ReapWritten = "reap-written",
-    /// Timers: a new leader goes on from what it had heard as a follower.
+    /// Timers: a new leader keeps the deadlines that it had as a follower.
     RestartNoTimers = "restart-no-timers",
-    /// Apply: sessions count from when the epoch began, in a state that lacks what was decided before.
+    /// Apply: a new leader starts session timers before it has applied the batches of earlier epochs.
     LeadBeforeOpen = "lead-before-open",
-    /// Tree: a session that has come back while its end was on the way ends nevertheless.
+    /// Tree: a session expires even if its client reconnected after the expiry was proposed.
     ExpireReturned = "expire-returned",
-    /// Order: signs of life of other nodes' sessions do not reach the leader.
+    /// Order: keep-alives of sessions on other nodes do not reach the leader.
     LoseTouches = "lose-touches",
-    /// Timers: nobody runs out whom a leader has not heard itself.
+    /// Timers: a timer expires only if the current leader has received a keep-alive for it.
     ExpireOnlyHeard = "expire-only-heard",
-    /// Order: a node that hears no leader goes on to serve its clients.
+    /// Order: a node that has lost contact with the leader keeps serving its clients.
     ServeCutOff = "serve-cut-off",
     /// Apply: outcomes reach an edge before the changes that they caused.
     RepliesBeforeEvents = "replies-before-events",
-    /// ZooKeeper door: of several who watch a path the last one is not told.
+    /// ZooKeeper door: the last of several watchers of a path gets no event.
     ForgetOneWatch = "forget-one-watch",
-    /// ZooKeeper door: events of a node go to those who may not read it, too.
+    /// ZooKeeper door: events are also sent to clients that may not read the node.
     TellTheBarred = "tell-the-barred",
-    /// ZooKeeper door: watches are set anew without a look at what was missed.
+    /// ZooKeeper door: restored watches do not report missed changes.
     MissedUntold = "missed-untold",
     /// ZooKeeper door: a sync is answered by this node alone.
     LocalSync = "local-sync",
-    /// Etcd door: a renewal is acknowledged before it is in the log.
+    /// etcd door: a renewal is acknowledged before it is in the log.
     RenewAtOnce = "renew-at-once",
-    /// Etcd door: watches are said to be at a revision whose events are still on their way.
+    /// etcd door: a progress notification reports a revision whose events have not been sent yet.
     ProgressAhead = "progress-ahead",
-    /// Etcd door: a revision that is read from history in parts is told in parts.
+    /// etcd door: a revision that is read from history in parts is sent in several responses.
     SplitRevision = "split-revision",
-    /// Etcd door: a range is read from this node as it is, whatever was asked.
+    /// etcd door: linearizable ranges are served from the local state.
     LocalRange = "local-range",
-    /// Etcd door: a write of which nobody knows what has become is said to be refused.
+    /// etcd door: a write with an unknown outcome is reported as refused.
     UnknownRefused = "unknown-refused",
-    /// Etcd door: a lock is given to whoever asks, though others hold it or came before.
+    /// etcd door: a lock is granted although other clients hold it or are ahead in the queue.
     LockPastOthers = "lock-past-others",
-    /// Etcd door: the first part of a long range is told as all of it.
+    /// etcd door: only the first part of a long range is returned.
     CutLongRange = "cut-long-range",
-    /// Etcd door: what a watch leaves out is told if it comes from history.
+    /// etcd door: a watch's filters are not applied to events from history.
     UnfilteredHistory = "unfiltered-history",
-    /// Etcd door: events do not say what was there before.
+    /// etcd door: events lack the previous value.
     UntoldBefore = "untold-before",
-    /// Etcd door: a transaction is said to have succeeded whichever way its compares went.
+    /// etcd door: a transaction reports success even if its compares failed.
     SaySucceeded = "say-succeeded",
-    /// Watches: one is live after its first slice of history, whatever follows that.
+    /// Watches: a watch goes live after its first slice of history and skips the rest.
     LiveTooSoon = "live-too-soon",
-    /// Etcd door: who takes events in parts is told after the last one that more follow.
+    /// etcd door: the last fragment of a watch response announces more fragments.
     NoLastPart = "no-last-part",
-    /// Consul door: a default read is answered by this node as it is.
+    /// Consul door: a read with default consistency is served from the local state.
     ReadKeyHere = "read-key-here",
-    /// Consul door: a write of which nobody knows what has become is said not to be done.
+    /// Consul door: a write with an unknown outcome is reported as not applied.
     LostIsUndone = "lost-is-undone",
-    /// Catalog: a key is swapped whatever index it has.
+    /// Catalog: check-and-set ignores the key's index.
     SwapBlindly = "swap-blindly",
-    /// Catalog: the count of a lock begins anew when it is given up.
+    /// Catalog: releasing a lock resets its lock index.
     LockCountFalls = "lock-count-falls",
-    /// Catalog: a lock is given to whoever asks, though another session has it.
+    /// Catalog: a lock is granted although another session holds it.
     LockOverOthers = "lock-over-others",
-    /// Consul door: a service's health is said to have the index of its newest instance.
+    /// Consul door: a service's health response carries the index of its newest instance.
     IndexByRows = "index-by-rows",
-    /// Consul door: a check that is refreshed is answered for by this server alone.
+    /// Consul door: a check's refresh is acknowledged without reaching the leader.
     RefreshHere = "refresh-here",
-    /// Consul door: a session lives for its time to live, and not for twice as long.
+    /// Consul door: a session expires after its TTL instead of twice its TTL.
     SessionAsAsked = "session-as-asked",
     /// Consul door: every server probes every check.
     ProbeAll = "probe-all",
-    /// Catalog: who waits for a service is not told of its changes.
+    /// Catalog: changes of a service do not wake its blocking queries.
     UntoldService = "untold-service",
-    /// Catalog: after a load nobody waits for refreshes of checks.
+    /// Catalog: TTL checks never expire after a snapshot is loaded.
     LoseBeatsByLoad = "lose-beats-by-load",
-    /// Catalog: after a load sessions live for ever.
+    /// Catalog: sessions never expire after a snapshot is loaded.
     LoseSpansByLoad = "lose-spans-by-load",
-    /// Catalog: a lock is given to a session that is over.
+    /// Catalog: a lock is granted to a session that has ended.
     LockForTheDead = "lock-for-the-dead",
     /// Catalog: a session that ends keeps its locks.
     KeepLocks = "keep-locks",
-    /// Catalog: the checks of a server that dies stay its own.
+    /// Catalog: the checks of a dead server are not reassigned.
     KeepOwners = "keep-owners",
     /// Machine: the stored result of a request depends on whether its client waits on this node.
     ResultByWaiter = "result-by-waiter",
-    /// Core: a snapshot's results are taken for those of the requests behind them.
+    /// Core: each result loaded from a snapshot is stored in the slot of the next request.
     ShiftResults = "shift-results",
-    /// Core: a request of a session that is over is carried out.
+    /// Core: a request is executed although its session has ended.
     ServeGoneSession = "serve-gone-session",
-    /// Kv: a transaction's compares are judged by the state before the last change.
+    /// Kv: a transaction's compares are evaluated on the state before the last change.
     StaleGuard = "stale-guard",
-    /// Kv: a lease runs for the time that was asked for, not for what was granted.
+    /// Kv: a lease uses the requested TTL instead of the granted TTL.
     LeaseAsAsked = "lease-as-asked",
-    /// Kv: a lease that runs out leaves its keys.
+    /// Kv: an expired lease leaves its keys.
     KeepLeaseKeys = "keep-lease-keys",
-    /// Kv: a key that goes from one lease to another is not noted with the new one.
+    /// Kv: a key that moves to another lease is not attached to the new lease.
     MissAttachment = "miss-attachment",
-    /// Kv: compaction frees deletions that reads at a later revision than the compacted one must still see behind.
+    /// Kv: compaction frees deletions above the compacted revision, which historical reads still need.
     FreeReadable = "free-readable",
-    /// Kv: a range that takes several turns goes on behind the key at which it stopped.
+    /// Kv: a range that takes several turns skips the key at which it paused.
     SkipKeyBetweenTurns = "skip-key-between-turns",
-    /// Kv: what a deletion has done in one turn is committed before the next.
+    /// Kv: a deletion that takes several turns commits after each turn.
     DeleteByTurns = "delete-by-turns",
-    /// Native door: a watch that is opened again begins behind the revision that it asks for.
+    /// Native door: a reopened watch skips its start revision.
     ResumeBehind = "resume-behind",
-    /// Native door: watches go on as if the state had not been replaced by a snapshot.
+    /// Native door: watches ignore that a snapshot has replaced the state.
     JumpUntold = "jump-untold",
-    /// Native door: what a client has seen on another server is not looked at.
+    /// Native door: the position that a client has seen on another server is ignored.
     ForgetSeen = "forget-seen",
     /// etcd door: an abandoned lock call removes its key with the rights of the server, even if it was refused.
     CleanUpAsServer = "clean-up-as-server",
@@ -303,7 +303,7 @@ mod chosen {
             Cell::new(std::env::var("QUORATE_BUG").ok().and_then(|name| Bug::from_name(&name)));
     }
 
-    /// From here on this thread's code has this bug, or none.
+    /// Sets or clears the active bug of this thread.
     pub fn choose(bug: Option<Bug>) {
         CHOSEN.set(bug);
     }
@@ -317,7 +317,7 @@ mod chosen {
 #[cfg(feature = "planted")]
 pub use chosen::{choose, is};
 
-/// What ships has no planted bug.
+/// Always false in a build without planted bugs.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 pub const fn is(_: Bug) -> bool {
@@ -337,7 +337,7 @@ impl Bug {
         (Bug::CleanUpAsServer as usize..=Bug::RandomImportSecret as usize).contains(&(self as usize))
     }
 
-    /// It takes worlds with ZooKeeper sessions to find it.
+    /// Whether only worlds with ZooKeeper sessions find this bug.
     pub fn is_of_sessions(self) -> bool {
         matches!(
             self,
@@ -356,7 +356,7 @@ impl Bug {
         )
     }
 
-    /// It takes worlds in which clients are held against the decided log.
+    /// Whether only worlds with etcd clients find this bug.
     pub fn is_of_etcd(self) -> bool {
         matches!(
             self,
@@ -375,7 +375,7 @@ impl Bug {
         )
     }
 
-    /// It takes worlds with clients of the Consul door.
+    /// Whether only worlds with Consul clients find this bug.
     pub fn is_of_consul(self) -> bool {
         matches!(
             self,
