@@ -60,7 +60,7 @@ fn refused(dir: &Path, more: &[&str], words: &[&str]) {
 }
 
 #[test]
-fn a_directory_that_cannot_be_this_nodes_is_refused_and_left_alone() {
+fn a_foreign_or_invalid_directory_is_refused_and_left_unchanged() {
     let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let dir = scratch.path().join("data");
     std::fs::create_dir(&dir).unwrap();

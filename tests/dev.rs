@@ -57,7 +57,7 @@ fn admin(node: &serde_json::Value) -> std::net::SocketAddr {
 
 /// Goal: three nodes start as a cluster, one is killed and returns, all stop together, and the cluster continues.
 #[test]
-fn a_local_cluster_lives_dies_and_continues() {
+fn a_local_cluster_starts_stops_and_resumes() {
     let (scratch, offset) = (scratch(), free_offset());
     let dir = &scratch.path().join("dev");
     let mut dev = start(dir, &["--nodes", "3", "--port-offset", &offset.to_string()]);
@@ -110,7 +110,7 @@ fn one_node_needs_no_peers() {
 
 /// A node that already has the ports answers as ready, but it is not the node that was started.
 #[test]
-fn somebody_elses_node_is_not_taken_for_ours() {
+fn a_foreign_node_on_the_same_ports_is_detected() {
     let (scratch, offset) = (scratch(), free_offset().to_string());
     let (first, second) = (scratch.path().join("first"), scratch.path().join("second"));
     let _dev = start(&first, &["--port-offset", &offset]);

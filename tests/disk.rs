@@ -26,7 +26,7 @@ fn skipped() {
 /// A node on 200 MB once accepted writes for less than a minute: its log filled the disk before the first snapshot, a
 /// half-created segment took the rest, no snapshot found room, and a restart did not help.
 #[test]
-fn a_log_turns_over_on_a_small_disk() {
+fn the_log_recycles_its_space_on_a_small_disk() {
     let Some(mut cluster) = Cluster::on_small_disks("small", 1, 200) else { return skipped() };
     let crowd = Crowd::start(cluster.servers(), 12, setting("QUORATE_SEED", 6));
     let disk = |status: &serde_json::Value, key: &str| status["disk"][key].as_u64().unwrap();
@@ -99,7 +99,7 @@ fn full_disks_refuse_new_data_and_nothing_else() {
 /// With a follower's disk at 50 writes a second, its clients once got 77 answers where others got 3,100, since the leader sent it
 /// only what its disk could take.
 #[test]
-fn a_followers_slow_disk_is_not_its_clients_affair() {
+fn a_slow_follower_disk_does_not_slow_its_clients() {
     const SECONDS: u64 = 8;
     let mut cluster = Cluster::start("slow");
     let slow = cluster.follower();
@@ -135,7 +135,7 @@ fn a_followers_slow_disk_is_not_its_clients_affair() {
 /// `scripts/soak disk [SECONDS]`.
 #[test]
 #[ignore = "takes as long as it is told to"]
-fn small_disks_take_writes_for_long() {
+fn small_disks_sustain_writes() {
     const KEYS: u64 = 50_000;
     const WRITERS: u64 = 8;
     let (seconds, rate) = (setting("QUORATE_SECONDS", 300), setting("QUORATE_RATE", 10_000));

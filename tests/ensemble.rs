@@ -164,7 +164,7 @@ fn the_files_of_an_ensemble_start_a_cluster() {
 
 /// Goal: `reconfig` grows and shrinks the ensemble, and clients that watch the configuration are notified.
 #[test]
-fn members_join_and_leave_as_zookeepers_clients_ask_for_it() {
+fn reconfig_adds_and_removes_members() {
     let root = scratch();
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
     let lines: Vec<String> = servers.iter().map(|server| server.line("")).collect();

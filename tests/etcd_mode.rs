@@ -98,7 +98,7 @@ fn members(at: SocketAddr) -> Option<Vec<(String, String)>> {
 
 /// Goal: the static pod of a control plane runs with this program, its probes succeed, and the port for probes exposes no keys.
 #[test]
-fn the_pod_that_kubeadm_writes_needs_another_program_only() {
+fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let (dir, authority) = (scratch(), |dir: &Path| Authority::new(dir, "etcd-ca"));
     let authority = authority(dir.path());
     let server = authority.issue("server", "/CN=cp1", "DNS:cp1,DNS:localhost,IP:127.0.0.1", 30);
@@ -161,7 +161,7 @@ fn the_pod_that_kubeadm_writes_needs_another_program_only() {
 
 /// Goal: it runs in a container whose runtime forbids io_uring, as all do by default, and loses no data there.
 #[test]
-fn a_container_needs_no_profile_of_its_own() {
+fn a_container_needs_no_custom_seccomp_profile() {
     let (dir, peers, clients) = (scratch(), free_port(), free_port());
     let flags = member(dir.path(), "only", &[("only", peers, clients)], &[]);
     let run = || {
@@ -178,7 +178,7 @@ fn a_container_needs_no_profile_of_its_own() {
 
 /// Goal: Debian's unit starts it under the name `etcd`, with environment variables, and waits until it serves.
 #[test]
-fn a_unit_of_type_notify_is_told_when_it_serves() {
+fn systemd_is_notified_when_the_node_serves() {
     let dir = scratch();
     let (program, notified) = (dir.path().join("etcd"), dir.path().join("notify"));
     std::os::unix::fs::symlink(QUORATE, &program).unwrap();
@@ -297,7 +297,7 @@ fn peers_show_certificates_of_their_hosts() {
 
 /// Goal: without certificates, the node creates some and keeps them over a restart; pages of other sites get no access.
 #[test]
-fn who_has_no_certificates_gets_some_and_browsers_are_told_who_may_ask() {
+fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     let scratch = scratch();
     let all = ["a", "b"].map(|name| (name, free_port(), free_port()));
     let clear = free_port();
@@ -347,7 +347,7 @@ fn who_has_no_certificates_gets_some_and_browsers_are_told_who_may_ask() {
 
 /// Goal: a node never starts beside data that etcd wrote, and the command that its error message names imports that data.
 #[test]
-fn what_etcd_wrote_is_taken_over_and_never_passed_over() {
+fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let scratch = scratch();
     let member_dir = scratch.path().join("a/member/snap");
     std::fs::create_dir_all(&member_dir).unwrap();

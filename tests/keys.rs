@@ -49,7 +49,7 @@ impl Shell {
 }
 
 #[test]
-fn keys_are_had_from_a_shell() {
+fn key_commands_work_from_a_shell() {
     let cluster = Cluster::start("keys");
     let shell = Shell(cluster.dir.join("cluster.json"));
     shell.check("put a one", "", "", 0);

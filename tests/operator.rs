@@ -338,7 +338,7 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
 
 /// Goal: Prometheus can read the page of metrics, with several loops, too, and the numbers change.
 #[test]
-fn metrics_are_what_prometheus_reads() {
+fn metrics_are_in_prometheus_text_format() {
     let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let (data, native, admin, zk) = (scratch.path().join("data"), free_port(), free_port(), free_port());
     let (native, at, zk) = (native.to_string(), admin.to_string(), zk.to_string());
@@ -413,7 +413,7 @@ fn metrics_are_what_prometheus_reads() {
 }
 
 #[test]
-fn nobody_there_is_said_with_a_remedy() {
+fn an_unreachable_node_is_reported_with_a_remedy() {
     let nobody = free_port().to_string();
     for command in
         [&["status"][..], &["member", "list"], &["transfer"], &["snapshot", "save", "/tmp/never-written"]]

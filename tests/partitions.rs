@@ -43,7 +43,7 @@ const CUTS: [Cut; 6] =
     [Cut::LeaderGone, Cut::LeaderParted, Cut::LeaderMute, Cut::LeaderDeaf, Cut::Bridge, Cut::Shattered];
 
 #[test]
-fn no_partition_loses_a_write_or_serves_the_past() {
+fn no_partition_loses_a_write_or_serves_stale_data() {
     let (rounds, seed) = (setting("QUORATE_ROUNDS", CUTS.len() as u64), setting("QUORATE_SEED", 5));
     let mut rng = Rng::new(seed);
     let Some(mut lan) = Lan::start("lan") else {
@@ -148,7 +148,7 @@ fn time_to_serve(lan: &Lan, ids: &[u8]) -> Duration {
 
 /// The two remaining nodes had a link that TCP retried at ever longer intervals, and accepted no writes for up to 49 s.
 #[test]
-fn a_link_that_has_healed_is_there_when_it_is_needed() {
+fn a_healed_link_is_usable_promptly() {
     let Some(mut lan) = Lan::start("healed") else {
         return println!("skipped: network namespaces take root and `ip`");
     };

@@ -86,7 +86,7 @@ fn ask(at: SocketAddr, ca: &Path, papers: Option<&Papers>, call: &str) -> (u16, 
 
 /// Goal: test every call with every identity. The calls come from the node's own list, so that none is forgotten.
 #[test]
-fn each_call_is_for_those_who_were_given_its_right() {
+fn each_call_requires_its_right() {
     let scratch = scratch();
     let dir = scratch.path();
     let ours = Authority::new(dir, "ours");
@@ -213,7 +213,7 @@ fn each_call_is_for_those_who_were_given_its_right() {
 
 /// Many clients send their requests very slowly, or never: a probe must still be answered at once.
 #[test]
-fn slow_connections_hold_up_no_probe() {
+fn slow_connections_do_not_delay_probes() {
     let scratch = scratch();
     let node = Server::start(scratch.path(), &["--zk", "off"]);
     within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("it listens");
@@ -264,7 +264,7 @@ fn plainly(at: SocketAddr, method: &str, path: &str, body: &str) -> Option<(u16,
 
 /// All callers that reach the port may read data, until etcd's users are enabled. Then only those named in the configuration may.
 #[test]
-fn data_that_has_users_is_read_by_those_who_are_named() {
+fn protected_data_is_readable_only_by_configured_identities() {
     let scratch = scratch();
     let etcd = free_port();
     let (door, data) =

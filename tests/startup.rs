@@ -69,7 +69,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn a_port_or_directory_that_somebody_has_is_named() {
+fn a_port_or_directory_in_use_is_reported() {
     let scratch = scratch();
     let data = scratch.path().join("data");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -98,7 +98,7 @@ fn a_port_or_directory_that_somebody_has_is_named() {
 }
 
 #[test]
-fn too_little_locked_memory_is_told_with_the_figure() {
+fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let scratch = scratch();
     let limits = ["prlimit", "--memlock=65536:65536", QUORATE];
     let said = refusal(&mut serve(&limits, &scratch.path().join("data"), &["--runtime", "ring"]));
@@ -106,7 +106,7 @@ fn too_little_locked_memory_is_told_with_the_figure() {
 }
 
 #[test]
-fn a_filtered_io_uring_is_told_from_an_old_kernel() {
+fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
     let scratch = scratch();
     let mut command = serve(&[QUORATE], &scratch.path().join("data"), &["--runtime", "ring"]);
     let said = refusal(forbid_io_uring(&mut command));
@@ -114,7 +114,7 @@ fn a_filtered_io_uring_is_told_from_an_old_kernel() {
 }
 
 #[test]
-fn a_file_system_without_direct_writes_is_named() {
+fn a_file_system_without_direct_writes_is_reported() {
     let scratch = scratch();
     let at = scratch.path().join("ramfs");
     std::fs::create_dir(&at).unwrap();

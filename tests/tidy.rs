@@ -84,7 +84,7 @@ fn simulated_code_is_deterministic() {
 }
 
 #[test]
-fn files_are_read_in_one_sitting() {
+fn files_have_at_most_600_lines() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::new();
     for dir in ["src", "bench/src", "loadgen/src", "tests"] {

@@ -274,19 +274,19 @@ fn doors_in_tls(runtime: &str) {
 }
 
 #[test]
-fn doors_let_in_whom_the_authority_vouches_for() {
+fn doors_accept_only_certificates_from_the_trusted_authority() {
     doors_in_tls("ring");
 }
 
 #[test]
-fn the_other_drives_do_the_same() {
+fn tls_works_with_the_other_runtimes() {
     doors_in_tls("poll");
     #[cfg(feature = "glommio")]
     doors_in_tls("glommio");
 }
 
 #[test]
-fn papers_that_cannot_work_are_refused_at_the_start() {
+fn unusable_certificates_are_refused_at_startup() {
     let scratch = scratch();
     let dir = scratch.path();
     let (ours, theirs) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
@@ -325,7 +325,7 @@ fn papers_that_cannot_work_are_refused_at_the_start() {
 
 /// Goal: three nodes over mTLS, one of which is killed and returns. No other client may pass for one of them.
 #[test]
-fn peers_prove_who_they_are() {
+fn peers_authenticate_each_other() {
     let scratch = scratch();
     let dir = scratch.path();
     let ours = Authority::new(dir, "ours");

@@ -46,7 +46,7 @@ fn secrets(cluster: &Cluster) -> Secrets {
 }
 
 #[test]
-fn a_removed_member_removes_nobody() {
+fn a_removed_member_cannot_remove_others() {
     let mut cluster = Cluster::start("trust");
     await_keys(&cluster, 3);
     cluster.transfer_to(1);

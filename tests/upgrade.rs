@@ -61,7 +61,7 @@ fn is_raised(cluster: &mut Cluster, crowd: &Crowd, level: u16, newer: &str, olde
 
 #[test]
 #[ignore = "scripts/upgrade builds what it needs"]
-fn a_cluster_goes_up_and_back_down_and_up() {
+fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     let mut cluster = Cluster::start_by("upgrade", &build("QUORATE_OLD"));
     let crowd = Crowd::start(cluster.servers(), 6, 11);
     // As long as one member runs the older release, the others can be downgraded to it.

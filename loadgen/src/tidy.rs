@@ -32,7 +32,7 @@ fn look(path: &Path, room: usize, wrong: &mut Vec<String>) {
 }
 
 #[test]
-fn rooms_import_one_way() {
+fn module_imports_run_one_way() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
     for (nth, room) in ROOMS.iter().enumerate() {

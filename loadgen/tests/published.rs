@@ -41,7 +41,7 @@ fn no_result_names_a_folder_of_the_machine_it_was_made_on() {
 }
 
 #[test]
-fn a_command_of_the_users_is_stored_without_the_folders_it_names() {
+fn a_user_command_is_stored_without_its_local_paths() {
     let (null, scratch) = (Null::start("zk"), tempfile::tempdir().expect("scratch"));
     let (here, results) = (scratch.path().canonicalize().expect("there"), scratch.path().join("results"));
     std::fs::write(here.join("harm"), "").expect("a file");

@@ -53,7 +53,7 @@ fn lookups_go_out_and_come_back_as_datagrams() {
 }
 
 #[test]
-fn processes_tell_their_parent_what_is_wrong() {
+fn child_processes_report_errors_to_their_parent() {
     let output = run("zk", "127.0.0.1:1", "--procs 2 --secs 1");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(3) && said.contains("refused"), "{said}");

@@ -41,14 +41,14 @@ fn json(output: &Output) -> serde_json::Value {
 }
 
 #[test]
-fn nobody_listens() {
+fn an_unreachable_server_is_reported() {
     for target in ["zk", "native", "etcd", "consul"] {
         expect(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]);
     }
 }
 
 #[test]
-fn another_protocol_is_named_with_the_flag_that_speaks_it() {
+fn a_protocol_mismatch_suggests_the_right_flag() {
     let all = ["zk", "native", "etcd", "consul"];
     thread::scope(|scope| {
         for found in all {
@@ -81,7 +81,7 @@ fn parrot(answer: &'static [u8]) -> String {
 }
 
 #[test]
-fn another_version_of_the_protocol() {
+fn a_protocol_version_mismatch_is_reported() {
     // A frame as the native door sends them, but of version 9.
     let server = parrot(&[16, 0, 0, 0, 9, 64, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     expect(&run("native", &server, "--secs 1"), 3, &[&server, "version 9"]);
@@ -91,7 +91,7 @@ fn another_version_of_the_protocol() {
 }
 
 #[test]
-fn a_server_that_dies_leaves_what_was_measured() {
+fn measurements_are_kept_when_the_server_dies() {
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run");
     let mut null = Null::start("zk");
@@ -114,7 +114,7 @@ fn a_server_that_dies_leaves_what_was_measured() {
 }
 
 #[test]
-fn a_history_that_fails_its_check_is_told_beside_the_figures() {
+fn a_failed_history_check_is_reported_with_the_figures() {
     // A null server answers every read with the same value, whatever was written.
     let null = Null::start("zk");
     let output = run("zk", &null.1, "--secs 1 --check --reads 50");
@@ -139,7 +139,7 @@ fn sends_that_are_late_by_the_clients_own_fault_make_a_run_invalid() {
 }
 
 #[test]
-fn a_rate_that_the_server_does_not_keep_up_with_is_told_and_no_failure() {
+fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
     let null = Null::start_with("etcd", &["--stall-at", "0.5", "--stall-ms", "1000"]);
     let output = run("etcd", &null.1, "--secs 1 --rate 500");
     let printed = json(&output);
@@ -186,7 +186,7 @@ fn an_interrupt_keeps_what_was_measured() {
 }
 
 #[test]
-fn a_folder_that_takes_no_files_is_refused_before_the_load() {
+fn an_unwritable_folder_is_refused_before_the_load() {
     let null = Null::start("zk");
     let file = tempfile::NamedTempFile::new().expect("scratch");
     let dir = file.path().join("run").display().to_string();
@@ -246,7 +246,7 @@ fn a_corrupt_result_is_named_and_the_others_are_reported() {
 }
 
 #[test]
-fn a_folder_of_one_run_is_told_from_one_that_makes_a_report() {
+fn a_single_run_folder_is_distinguished_from_a_report_folder() {
     let folder = tempfile::tempdir().expect("scratch");
     fs::write(folder.path().join("result.json"), "{}").expect("written");
     let output = Command::new(LOADGEN).arg("report").arg(folder.path()).output().expect("loadgen runs");

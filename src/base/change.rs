@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_and_verdicts_come_back_as_sent() {
+    fn changes_and_verdicts_round_trip() {
         let (node, address) = (NodeId(7), "10.0.0.7:2380".to_owned());
         for change in [
             MemberChange::Add { node, address: address.clone(), votes: true },

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_common_name_is_read_wherever_it_stands() {
+    fn the_common_name_is_found_at_any_position() {
         for (subject, name) in [
             ("CN=ann,O=acme", Some("ann")),
             ("UID=1+CN=ann,O=acme", Some("ann")),

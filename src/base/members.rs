@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_as_certificates_name_it() {
+    fn hosts_have_the_form_used_in_certificates() {
         for (address, host) in
             [("[::1]:2379", "::1"), ("127.0.0.1:2379", "127.0.0.1"), ("db.example:1", "db.example")]
         {
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_at_a_time() {
+    fn only_one_voter_changes_at_a_time() {
         let three = Membership::of_voters(3);
         let four = three.with(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
         assert!(four.follows(&three) && three.follows(&four));
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_without_names_decide_all_together() {
+    fn founders_with_unknown_incarnations_must_be_unanimous() {
         let open = |id| Member::new(NodeId(id), Incarnation::OPEN, Role::Voter, "");
         let founding = Membership::new((1..=3).map(open).collect());
         assert_eq!((founding.majority(), founding.absence()), (3, 2));
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_travels_with_it() {
+    fn the_encoded_membership_includes_its_plan() {
         let mut config = Membership::of_voters(3);
         config.plan = Plan::new(
             Index(9),
@@ -421,7 +421,7 @@ mod tests {
 
     /// Release 0.2.0 reads the same members, and a configuration without keys is encoded as before.
     #[test]
-    fn keys_stand_behind_all_that_earlier_releases_read() {
+    fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
         let (config, mut without) = (Membership::of_voters(3), Vec::new());
         config.encode(&mut without);
         let key = Fingerprint([7; 16]);

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_right_is_for_whom_it_was_given_to() {
+    fn a_right_applies_only_to_its_grantees() {
         let named = |subject: &str| Identity { subject: subject.into(), ..Identity::default() };
         let (ann, bob) = (named("CN=ann,O=acme"), named("CN=bob,O=acme"));
         let all = [Right::See, Right::Operate, Right::ReadAll];

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_page_comes_back_as_written() {
+    fn a_meta_page_round_trips() {
         let meta = Meta { page_size: 4096, root: 7, freelist: 2, pages: 9, txid: 3 };
         let mut bytes = Vec::new();
         meta.write(&mut bytes);

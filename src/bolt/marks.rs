@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_page_is_new_once() {
+    fn a_page_counts_as_new_only_when_first_marked() {
         let mut marks = Marks::new(130);
         for page in [0, 63, 64, 129] {
             assert!(marks.mark(page));

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_once_it_has_changed_and_rests() {
+    fn a_changed_file_is_read_once_it_stops_changing() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         let write = |text: &str| std::fs::write(&file, text).unwrap();

@@ -363,7 +363,7 @@ fn a_pause_stops_the_bytes_and_loses_none() {
 }
 
 #[test]
-fn a_paused_connection_that_ends_is_heard_out() {
+fn a_paused_connection_delivers_all_bytes_before_it_ends() {
     for runtime in EACH {
         let rig = rig(runtime, Probe::default(), |_| {});
         let mut stream = connect(rig.silent);
@@ -378,7 +378,7 @@ fn a_paused_connection_that_ends_is_heard_out() {
 }
 
 #[test]
-fn a_close_lets_what_was_sent_go_out() {
+fn a_close_flushes_pending_output() {
     for runtime in EACH {
         let rig = rig(runtime, Probe::default(), |_| {});
         for _ in 0..20 {
@@ -395,7 +395,7 @@ fn a_close_lets_what_was_sent_go_out() {
 }
 
 #[test]
-fn a_short_farewell_is_followed_by_the_end_at_once() {
+fn a_connection_closes_right_after_a_short_final_message() {
     for runtime in EACH {
         let rig = rig(runtime, Probe::default(), |_| {});
         let farewell = || {
@@ -436,7 +436,7 @@ fn a_message_and_its_answer_cost_the_ring_one_call() {
 }
 
 #[test]
-fn slots_are_used_again_under_other_names() {
+fn reused_slots_get_new_ids() {
     for runtime in EACH {
         let rig = rig(runtime, Probe::default(), |setup| setup.connections_max = 3);
         (0..50).for_each(|_| drop(served(rig.echo)));
@@ -460,7 +460,7 @@ fn a_full_table_turns_connections_away_and_recovers() {
 }
 
 #[test]
-fn dials_tell_refused_from_lost() {
+fn dials_distinguish_refused_from_lost() {
     for runtime in EACH {
         let open = TcpListener::bind("127.0.0.1:0").unwrap();
         let shut = ports::free_port();
@@ -494,7 +494,7 @@ fn full_listener() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
 }
 
 #[test]
-fn a_reset_is_word_from_the_other_side() {
+fn a_reset_counts_as_a_close_by_the_peer() {
     for runtime in EACH {
         let rig = rig(runtime, Probe::default(), |_| {});
         let mut stream = connect(rig.echo);
@@ -537,7 +537,7 @@ fn a_parcel_wakes_the_loop_and_so_does_its_deadline() {
 }
 
 #[test]
-fn the_disk_does_what_it_is_told_and_says_what_it_could_not() {
+fn disk_requests_are_executed_and_failures_are_reported() {
     for runtime in EACH {
         let at = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap();
         let dir = Arc::new(Dir::open(at.path()).unwrap());

@@ -419,7 +419,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_leaves_loses_its_name_first_and_its_bytes_piece_by_piece() {
+    fn a_removed_file_loses_its_name_first_and_then_shrinks_in_steps() {
         let place = tempfile::tempdir().unwrap();
         let dir = Dir::open(place.path()).unwrap();
         let file = ports::File::Segment(7);
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_written_over_the_one_that_left() {
+    fn a_new_snapshot_reuses_the_file_of_a_removed_one() {
         let place = tempfile::tempdir().unwrap();
         let dir = Dir::open(place.path()).unwrap();
         let [first, second, third] = [7, 8, 9].map(|index| ports::File::Snapshot(Index(index)));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_they_are_written() {
+    fn file_names_round_trip() {
         let index = Index(1 << 40);
         for file in [
             ports::File::Super,

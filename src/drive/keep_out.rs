@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_files_are_made_and_what_is_there_stays() {
+    fn missing_files_are_created_and_existing_files_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("version-2")).unwrap();
         make(dir.path());

@@ -79,7 +79,7 @@ mod tests {
 
     /// The successor read the log before the last write of its killed predecessor had landed.
     #[test]
-    fn whoever_opens_a_directory_waits_for_the_writes_of_the_dead() {
+    fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
         let at = scratch();
         let dir = Arc::new(Dir::open(at.path()).unwrap());
         let mut media = Files::new(dir.clone());
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_never_ends_is_named() {
+    fn a_write_that_never_completes_is_reported() {
         let at = scratch();
         let path = at.path().join("segment-00000");
         std::fs::write(&path, [0; PAGE]).unwrap();

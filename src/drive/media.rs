@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_after_the_directory_is_opened_again() {
+    fn written_data_survives_reopening_the_directory() {
         let at = scratch();
         let path = at.path().join("data");
         let block = Block::copy_of(&[9; 5000]);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_world_is_told_apart_from_success() {
+    fn file_system_errors_are_reported() {
         let at = scratch();
         let dir = Arc::new(Dir::open(at.path()).unwrap());
         let mut media = Files::new(dir.clone());

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_touched_is_there_and_what_is_not_mapped_does_no_harm() {
+    fn touched_pages_are_resident_and_unmapped_pages_are_harmless() {
         const LENGTH: usize = 2 * HUGE + PAGE;
         let (protection, kind) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);

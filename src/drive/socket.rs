@@ -259,7 +259,7 @@ mod tests {
 
     /// The server produced a gigabyte for 500 watchers that never read, and the p99 latency of other clients tripled.
     #[test]
-    fn the_kernel_takes_little_for_a_client_that_does_not_read() {
+    fn the_kernel_buffers_little_for_a_client_that_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let _deaf = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut stream, _) = listener.accept().unwrap();

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_passes() {
+    fn this_machine_passes_the_startup_checks() {
         check(&Args::default().check(2).unwrap()).unwrap();
     }
 }

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_batch_opens_to_the_same() {
+    fn a_sealed_batch_round_trips() {
         let batch = sample();
         let again = Batch::open(Block::copy_of(batch.block())).unwrap();
         assert_eq!(again.head(), batch.head());

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_comes_back_with_its_newest_heads_first() {
+    fn a_frame_round_trips_with_its_newest_heads_first() {
         let page = sample().encode(&heads(30));
         let again = Frame::decode(&page).unwrap();
         assert_eq!(again, Frame { count: HEADS_MAX as u32, ..sample() });

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trailer_comes_back_and_every_flipped_byte_is_noticed() {
+    fn a_trailer_round_trips_and_every_flipped_byte_is_noticed() {
         let trailer = Trailer {
             cluster: ClusterId(7),
             index: Index(9),

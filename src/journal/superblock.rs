@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_known_is_not_guessed() {
+    fn too_many_damaged_copies_are_an_error() {
         let refuse = |spoilt: &[u16]| {
             let mut disk = disk();
             spoilt.iter().for_each(|&copy| spoil(&mut disk, copy));

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bound_counts_all_that_are_within_it() {
+    fn bucket_counts_are_cumulative() {
         const BOUNDS: &[Nanos] = &[Nanos(1_000_000_000), Nanos(2_000_000_000)];
         let both = [Buckets::new(BOUNDS), Buckets::new(BOUNDS)];
         for (one, seconds) in [(0, 1), (0, 2), (1, 2), (1, 7)] {

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_name_themselves() {
+    fn counters_report_their_names() {
         let counters = LoopCounters::default();
         counters.parks.add(2);
         counters.parks.add(3);

@@ -150,7 +150,7 @@ mod tests {
     use crate::Latency;
 
     #[test]
-    fn the_text_is_what_prometheus_reads() {
+    fn the_output_is_in_prometheus_text_format() {
         let mut text = Text::default();
         let number = Number { name: "parks", help: "Times.", kind: Kind::Total, value: 3 };
         text.number("loop", number, &[("loop", "a\"b")]);

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table() {
+    fn layouts_match_the_expected_table() {
         for (cores, online, pin, wanted) in [
             (1, 2, Pin::Auto, "edge order store peer apply"),
             (1, 2, Pin::Yes, "edge order store peer apply@0"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn every_stage_has_a_place_whatever_the_machine() {
+    fn every_stage_is_placed_on_any_machine() {
         for cores in 0..200 {
             let loops = layout(cores, cores, Pin::Auto);
             assert!(loops.len() <= cores.max(1));

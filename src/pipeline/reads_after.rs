@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn each_waits_for_its_own_write_and_for_no_other() {
+    fn each_read_waits_only_for_its_own_write() {
         let mut behind = ReadsAfter::default();
         behind.reach(4);
         let now = behind.sift(reads(&[(0, "a"), (5, "bb"), (4, "c"), (7, "d"), (5, "eee")]));

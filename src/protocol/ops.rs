@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_from_any_byte_and_never_trusted() {
+    fn requests_are_read_at_any_alignment_and_always_validated() {
         let write =
             Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
         let bytes = write.encode();
@@ -431,7 +431,7 @@ mod tests {
 
     /// One request of 0.9 MB with 20,000 nested puts took half a second in the check of its keys, on every node.
     #[test]
-    fn the_largest_transaction_is_checked_at_once() {
+    fn the_largest_transaction_is_checked_quickly() {
         let many = |count: usize| {
             let mut nodes = vec![node(vec![], vec![])];
             for first in (0..count).step_by(60) {

@@ -166,7 +166,7 @@ mod tests {
     use crate::ops::{Delete, Op, Put, Query, Range, Sort, Txn, Write};
 
     #[test]
-    fn it_sees_the_keys_of_real_archives_and_survives_others() {
+    fn peeking_finds_keys_in_valid_archives_and_survives_invalid_ones() {
         for length in [0, 1, 3, 17, 300, 16_000] {
             let key = vec![b'k'; length];
             let put = Put { key: key.clone(), value: vec![7; 2 * length + 1], lease: 5, ..Put::default() };
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_by_hand_is_what_the_encoder_writes() {
+    fn hand_written_archives_match_the_encoder() {
         let mut rng = Rng::new(7);
         for _ in 0..300 {
             let bytes = |rng: &mut Rng, most| vec![rng.next_u64() as u8; rng.below(most) as usize];
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_our_encoder_makes_is_plain_and_what_is_plain_passes_the_check() {
+    fn encoder_output_is_plain_and_plain_archives_pass_validation() {
         let mut rng = Rng::new(6);
         let checks = |bytes: &[u8]| rkyv::access::<ArchivedWrite, Failure>(bytes).is_ok();
         let asks = |bytes: &[u8]| rkyv::access::<ArchivedQuery, Failure>(bytes).is_ok();

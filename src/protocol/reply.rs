@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_come_back_as_written() {
+    fn replies_round_trip() {
         let mut out = vec![9; 5];
         let start = begin(&mut out);
         out.extend_from_slice(b"body");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_status_has_a_code_that_leads_back() {
+    fn every_status_code_round_trips() {
         let known = (0..100).filter_map(Status::from_code).count();
         assert_eq!(known, 38, "a status is missing in from_code's list");
         assert_eq!(

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_finds_what_looking_at_every_pair_finds() {
+    fn joining_agrees_with_comparing_all_pairs() {
         let mut rng = Rng::new(3);
         let keys: Vec<Vec<u8>> = (0..12u8).map(|n| vec![b'a' + n / 4, b'a' + n % 4]).collect();
         let (mut clashes, mut fits) = (0, 0);

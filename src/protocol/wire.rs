@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_back_and_bad_heads_do_not() {
+    fn frames_round_trip_and_bad_heads_are_refused() {
         let mut out = Vec::new();
         put_frame(&mut out, Ask::Write as u8, 7, b"abc");
         put_frame_with(&mut out, Ask::Ping as u8, 8, |_| {});
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_leads_back() {
+    fn every_code_round_trips() {
         (0..=255).filter_map(Ask::from_byte).enumerate().for_each(|(n, ask)| assert_eq!(ask as usize, n + 1));
         assert_eq!((0..=255).filter_map(Ask::from_byte).count(), 10);
         let says: Vec<u8> = (0..=255).filter(|b| Say::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn greetings_come_back() {
+    fn greetings_round_trip() {
         let hello = Hello { session: 5, ttl_ms: 9000, seen: 77 };
         assert_eq!(Hello::decode(&hello.encode()), Some(hello));
         assert_eq!(Hello::decode(&[0; 32]), None);

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_adds_data_is_told_from_what_does_not() {
+    fn commands_that_add_data_are_recognized() {
         let delete = || Op::Delete(Delete { key: b"a".into(), ..Delete::default() });
         let txn = |step| Op::Txn(Txn { nodes: vec![Node { otherwise: vec![step], ..Node::default() }] });
         let Op::Put(inner) = put(b"a") else { unreachable!() };

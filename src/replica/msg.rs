@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_as_sent() {
+    fn messages_round_trip() {
         let mut bytes = Vec::new();
         samples().iter().for_each(|msg| msg.encode(&mut bytes));
         let mut input = &bytes[..];
@@ -565,7 +565,7 @@ mod tests {
 
     /// Unknown fields and kinds from a later release do not end the connection.
     #[test]
-    fn later_fields_and_kinds_are_passed_over() {
+    fn unknown_fields_and_kinds_are_skipped() {
         let frame = |fixed: &[u8]| {
             let length = (fixed.len() as u32 + 8).to_le_bytes();
             let inner = [&(fixed.len() as u32).to_le_bytes()[..], fixed].concat();

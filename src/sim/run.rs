@@ -81,7 +81,7 @@ mod tests {
 
     /// All randomness comes from the seed, so a failure can be replayed.
     #[test]
-    fn a_seed_run_twice_is_the_same_run() {
+    fn a_seed_gives_the_same_run_twice() {
         use Scheme::*;
         let all = [Plain, Sessions, Realms, Etcd, Consul, Cores, Strangers];
         for (scheme, seed) in all.into_iter().flat_map(|s| (1..=4).map(move |n| (s, n))) {

@@ -521,7 +521,7 @@ mod tests {
 
     /// Two members go through elections, a proposal and a crash, in every order.
     #[test]
-    fn two_members_with_a_crash_are_exhausted() {
+    fn exhaustive_search_of_two_members_with_a_crash() {
         let outcome =
             explore(Bounds { nodes: 2, timeouts: 2, proposals: 1, crashes: 1, states: 100_000, ..NONE })
                 .unwrap();
@@ -530,7 +530,7 @@ mod tests {
 
     /// Three members elect a leader and synchronize their logs.
     #[test]
-    fn an_election_of_three_is_exhausted() {
+    fn exhaustive_search_of_an_election_among_three() {
         let outcome = explore(Bounds { timeouts: 1, ..NONE }).unwrap();
         assert!(outcome.exhausted && outcome.led > 0, "{outcome:?}");
     }
@@ -544,7 +544,7 @@ mod tests {
 
     /// A voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a voter.
     #[test]
-    fn a_voter_that_lost_its_disk_is_named_anew() {
+    fn a_voter_that_lost_its_disk_is_readmitted() {
         let outcome = explore(Bounds { timeouts: 1, changes: 2, wipes: 1, states: 60_000, ..NONE }).unwrap();
         assert!(outcome.led > 0 && outcome.changed > 0, "{outcome:?}");
     }
@@ -552,7 +552,7 @@ mod tests {
     /// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a crash
     /// give too many states for a test, so each search lowers one of these bounds.
     #[test]
-    fn changes_of_two_members_are_exhausted() {
+    fn exhaustive_search_of_changes_with_two_members() {
         let all = Bounds { nodes: 2, timeouts: 2, changes: 2, crashes: 1, states: 100_000, ..NONE };
         let fewer =
             [Bounds { timeouts: 1, ..all }, Bounds { changes: 1, ..all }, Bounds { crashes: 0, ..all }];

@@ -52,7 +52,7 @@ fn change(world: &mut World, node: NodeId, change: MemberChange) -> Verdict {
 /// Regression: the removed leader's response was lost or ignored. The change succeeded, but after five seconds the client
 /// received "outcome unknown".
 #[test]
-fn a_follower_says_that_the_leader_is_removed() {
+fn a_follower_reports_the_removal_of_the_leader() {
     for seed in 1..=4 {
         let mut world = calm(seed);
         until(&mut world, "clients are served", |world| world.clients.acked > 100);
@@ -119,7 +119,7 @@ fn orders_of_removed_members_are_refused() {
 
 /// Invariant 34: a leader that cannot write steps down within one election timeout and reports the failure.
 #[test]
-fn a_leader_whose_disk_fails_makes_way() {
+fn a_leader_whose_disk_fails_hands_over() {
     for seed in 1..=8 {
         let mut world = calm(seed);
         until(&mut world, "clients are served", |world| {
@@ -140,7 +140,7 @@ fn a_leader_whose_disk_fails_makes_way() {
 /// All members are killed and one restarts. It must apply the batches that it knew to be committed, even without a leader.
 /// Regression: it knew only the commit index of the last election, and showed an empty state.
 #[test]
-fn a_member_alone_knows_what_was_decided() {
+fn an_isolated_member_knows_its_commit_index() {
     for seed in 1..=8 {
         let mut world = calm(seed);
         until(&mut world, "clients are served", |world| world.clients.acked > 100);
@@ -162,7 +162,7 @@ fn a_member_alone_knows_what_was_decided() {
 /// Regression: the disk had room for snapshots but not for a third segment, so the log stayed full. The leader accepted no
 /// writes, did not step down, and triggered one snapshot after another. Its followers kept them all.
 #[test]
-fn a_leader_whose_log_stays_full_makes_way() {
+fn a_leader_whose_log_stays_full_hands_over() {
     for seed in 1..=3 {
         let mut world = calm(seed);
         until(&mut world, "clients are served", |world| world.clients.acked > 0 && world.leader().is_some());
@@ -189,7 +189,7 @@ fn a_leader_whose_log_stays_full_makes_way() {
 /// All members restart, one with an old copy of its disk. Regression: that member repeated a boot count, so the cluster dropped
 /// its clients' writes as duplicates.
 #[test]
-fn an_old_copy_of_a_disk_that_nobody_remembers_is_of_use() {
+fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     let serve = |world: &mut World| {
         let wanted = world.clients.acked + 60;
         until(world, "clients are served", |world| world.clients.acked > wanted);
@@ -239,7 +239,7 @@ fn a_leader_stays_where_all_disks_are_full() {
 /// One node loses a batch, another loses the snapshot that covers it, and the third never had either. Each loss alone is
 /// repairable, but the combination is not. Regression: no node halted, so none reported the problem.
 #[test]
-fn a_cluster_that_nobody_can_lead_says_so() {
+fn a_cluster_without_an_electable_node_reports_it() {
     let [holder, saver, late] = [1, 2, 3].map(NodeId);
     let (mut world, lost) = (1..50).find_map(|seed| bereft(seed, [holder, saver, late])).expect("one fits");
     while world.step() {}

@@ -188,7 +188,7 @@ mod tests {
 
     /// In both formats, with any fields zero; the short format never takes more space.
     #[test]
-    fn commands_come_back_as_written() {
+    fn commands_round_trip() {
         for fields in 0..16u64 {
             let there = |bit: u32| fields >> bit & 1;
             let envelope = Envelope {

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_untouched_expire_once() {
+    fn untouched_timers_expire_once() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         timers.set(2, Nanos(10), Nanos(0));
@@ -185,7 +185,7 @@ mod tests {
     /// Worlds with sessions, seed 16: a leader that had led before, in a cluster without writes for a while, counted
     /// from a time that its successor's batches never reached. No timer ran out until they did.
     #[test]
-    fn a_reign_that_counted_ahead_delays_nobody() {
+    fn a_fast_clock_in_an_earlier_epoch_does_not_delay_expiry() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         assert!(timers.touch(1, Nanos(500)));
@@ -198,7 +198,7 @@ mod tests {
     /// Sessions in virtual time, seed 4: a session that moved expired 138 ms early, because the leader applied the move
     /// after a later sign of life.
     #[test]
-    fn setting_anew_forgets_no_later_sign_of_life() {
+    fn resetting_a_timer_preserves_a_later_touch() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         assert!(timers.touch(1, Nanos(7)));

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn names_read_as_the_standard_writes_them() {
+    fn names_are_formatted_as_the_standard_specifies() {
         let name = [
             pair(&[0x55, 4, 6], 19, b"DE"),
             pair(&[0x55, 4, 10], 12, b"a,b"),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_none() {
+    fn malformed_names_are_refused() {
         let sound = pair(&[0x55, 4, 3], 12, b"ann");
         for end in 1..sound.len() {
             assert_eq!(rfc2253(&sound[..end]), None, "{end}");

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_told_as_everybody_writes_them() {
+    fn times_are_shown_in_the_usual_format() {
         let told = |kind: u8, text: &[u8]| time(&mut &[&[kind, text.len() as u8][..], text].concat()[..]);
         assert_eq!(told(UTC_TIME, b"270102030405Z").as_deref(), Some("2027-01-02T03:04:05Z"));
         assert_eq!(told(UTC_TIME, b"990102030405Z").as_deref(), Some("1999-01-02T03:04:05Z"));

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn all_members_are_shown_with_what_is_wrong() {
+    fn all_members_are_shown_with_their_problems() {
         let seen = cluster(&["warning", "note"]);
         let text = [headline(&seen), members(&seen), findings(&seen)].concat();
         for part in ["Node 1 leads, and something", "12  2.0 KiB  1.0 MiB of 1.0 GiB", "silent", "  Do this."]
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_know_by_the_exit_status() {
+    fn the_exit_status_reflects_health() {
         let status = |grades: &[&str]| format!("{:?}", verdict(&cluster(grades)["findings"]));
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
         assert_eq!(status(&[]), code(0));

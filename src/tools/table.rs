@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_end_below_each_other() {
+    fn numbers_are_right_aligned() {
         let rows = [["a", "7"], ["long", "1200"]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(table(&["name", ">count"], &rows), "name  count\na         7\nlong   1200\n");
         assert_eq!(

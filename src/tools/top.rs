@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_told_by_door() {
+    fn operations_are_shown_per_door() {
         let one = json!({ "of": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
             "p999": 0.0021, "worst": 0.5 });
         let text = operations(&json!({ "operations": [one] }));

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_is_of_today_unless_it_has_a_date() {
+    fn a_time_without_a_date_means_today() {
         let now = date::read("2026-12-21T16:00:30Z").unwrap();
         assert_eq!(minute("15:59", now), Some(now / 60_000 - 1));
         assert_eq!(minute("2026-12-20T16:00", now), Some(now / 60_000 - 24 * 60));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_says_what_it_waited_for() {
+    fn a_trace_shows_what_its_batch_waited_for() {
         let batch = json!({
             "node": 1, "batch": 812, "commands": 214, "at_ms": 1_798_761_599_250_u64, "whole": 0.0412, "waited": 0.0003,
             "disk": 0.0011, "followers": [[2, 0.0389], [3, 0.044]], "decided": 0.0389, "applied": 0.0409,

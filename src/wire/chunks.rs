@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_come_back_as_they_were_put() {
+    fn chunks_round_trip() {
         let mut stream = Vec::new();
         put_chunk(&mut stream, b"hello");
         put_chunk(&mut stream, &[7; 300]);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_chunk_is_refused() {
+    fn malformed_chunks_are_refused() {
         for bad in
             ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"]
         {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_back_as_one_text() {
+    fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for size in [1_000, 70_000, text.len()] {
             let (mut press, mut gzip, mut packed) = (Press::default(), Gzip::default(), Vec::new());
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_last_part_ends_it() {
+    fn an_empty_last_part_ends_the_stream() {
         let (mut press, mut gzip, mut packed) = (Press::default(), Gzip::default(), Vec::new());
         gzip.put(&mut press, b"hello", false, &mut packed);
         gzip.put(&mut press, b"", true, &mut packed);

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hcl_is_refused_with_its_place() {
+    fn malformed_hcl_is_refused_with_its_position() {
         for (text, why) in [
             ("acl", "at 1:4: \"=\", \"{\" or a label is expected"),
             ("a = 1\nkey \"x\" {\n policy = read\n}", "at 3:11: a value"),

@@ -252,7 +252,7 @@ mod tests {
 
     /// RFC 7541, C.4: three Huffman-coded requests on one connection.
     #[test]
-    fn it_reads_the_examples_of_the_rfc() {
+    fn the_examples_of_the_rfc_are_decoded() {
         let mut decoder = Decoder::default();
         let first = read(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
         assert_eq!(first, [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn old_entries_go_and_a_peer_may_do_with_less() {
+    fn old_entries_are_evicted_and_a_peer_may_shrink_the_table() {
         let mut decoder = Decoder::default();
         for n in 0..200 {
             let mut block = vec![0x40];
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn headers_round_trip() {
         let mut block = vec![0x88];
         put(&mut block, (31, b""), b"application/grpc");
         put(&mut block, (0, b"grpc-message"), &[b'm'; 300]);

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_one_after_the_other_however_they_are_cut() {
+    fn pipelined_requests_are_parsed_however_they_are_split() {
         let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello\
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_waits_is_invited_once() {
+    fn a_waiting_client_gets_one_100_continue() {
         let stream = b"PUT /b HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nhello";
         let (said, out) = take(stream, 3);
         assert_eq!(said, ["PUT /b hello"]);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_readers_would_cut_differently_is_refused() {
+    fn ambiguous_framing_is_refused() {
         for (head, status) in [
             ("Content-Length: 5\r\nContent-Length: 6", "400"),
             ("Content-Length: +5", "400"),
@@ -399,7 +399,7 @@ mod tests {
 
     /// Regression: chunk extensions stay in the input, so a body of 1 MB could occupy 100 MB.
     #[test]
-    fn what_stands_around_chunks_has_a_bound() {
+    fn chunk_overhead_is_limited() {
         let stream = |note: usize| {
             let chunk = format!("1;{}\r\nx\r\n", "n".repeat(note));
             format!("PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n", chunk.repeat(1000))

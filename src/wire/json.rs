@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_goes_there_and_back() {
+    fn a_message_round_trips() {
         let value = json!({
             "header": { "key": "AP8=", "mod_revision": "-5" },
             "all": [{ "kind": "DELETE" }, {}],
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn values_come_one_after_the_other_and_say_nothing_twice() {
+    fn consecutive_values_are_parsed_and_duplicate_fields_are_refused() {
         let text = r#"{"a":[1,-2,0.5,null,true,"x"]} {"b":{}}"#;
         let wanted = [json!({ "a": [1, -2, 0.5, null, true, "x"] }), json!({ "b": {} })];
         assert_eq!(values(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap(), wanted);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_such_message_are_told() {
+    fn malformed_message_bytes_are_an_error() {
         for (bytes, wanted) in [
             (&[0x2a, 1, b'x'][..], Ok(())),
             (&[0x2a, 1, 0xff], Err("string field contains invalid UTF-8")),
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn schema_mismatches_are_reported() {
         for (value, word) in [
             (json!({ "id": "x" }), "id"),
             (json!({ "header": { "key": "*" } }), "key"),

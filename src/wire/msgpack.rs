@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_comes_back_whole_or_not_at_all() {
+    fn values_round_trip_and_partial_input_yields_nothing() {
         let long: Vec<u32> = (0..40).collect();
         let value = json!({
             "a": [1, 200, 70_000, -3, -40_000, u64::MAX, 1.5, null, true, false],
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn all_forms_are_read_and_nothing_is_believed() {
+    fn all_formats_are_read_and_hostile_input_is_bounded() {
         let read =
             |bytes: &[u8]| Value::take(&mut &bytes[..]).map(|found| found.map(|value| value.to_json()));
         assert_eq!(read(&[0xd0, 0xff]).unwrap(), Some(json!(-1)));

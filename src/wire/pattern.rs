@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_is_refused() {
+    fn oversized_patterns_are_refused() {
         let long = "a".repeat(TEXT_MAX + 1);
         for text in ["(a{100}){100}", r"\pL{100}", "((((a{9}){9}){9}){9}){9}", &long] {
             assert_eq!(compile(text).unwrap_err(), TOO_LARGE, "{text:.80}");
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_text_the_beginning_counts() {
+    fn only_the_start_of_a_long_text_is_matched() {
         let text = "ä".repeat(LOOKS);
         assert!(compile("^ä+$").unwrap().is_match(&text));
         assert!(!compile("b").unwrap().is_match(&(text + "b")));

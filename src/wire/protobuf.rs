@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back_as_written() {
+    fn messages_round_trip() {
         for length in [0, 1, 127, 128, 300, 16_383, 16_384, 3_000_000] {
             let inner = vec![b'x'; length];
             let mut out = Vec::new();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_told() {
+    fn malformed_messages_are_an_error() {
         let fixed = [0x09, 1, 0, 0, 0, 0, 0, 0, 0, 0x15, 2, 0, 0, 0];
         assert_eq!(fields(&fixed).collect::<Vec<_>>(), [(1, Value::Fixed(1)), (2, Value::Fixed(2))]);
         for bad in [&[0x0a, 5, 1][..], &[0x08], &[0x0b], &[0x00, 1], &[0x08, 0xff, 0xff]] {

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn responses_come_whole_one_after_the_other() {
+    fn consecutive_responses_are_parsed() {
         let stream = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\ncontent-length: 4\r\n\r\ntrue\
             HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n\
             HTTP/1.1 500 Oh\r\nConnection: close\r\n\r\n";

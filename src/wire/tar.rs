@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_come_back() {
+    fn headers_round_trip() {
         for size in [0, 511, 512, 1 << 40] {
             let mut out = Vec::new();
             put_head(&mut out, "state.bin", size);

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_may_send_ends_the_connection() {
+    fn invalid_client_frames_close_the_connection() {
         let mut bare = frame(0x81, b"x");
         bare[1] &= !MASKED;
         let endless = [&[0x81, 0xff][..], &[0xff; 8]].concat();
@@ -203,7 +203,7 @@ mod tests {
 
     /// The example of section 1.3.
     #[test]
-    fn the_handshake_is_the_standards() {
+    fn the_handshake_follows_the_standard() {
         assert_eq!(accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

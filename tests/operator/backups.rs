@@ -17,7 +17,7 @@ fn backups(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn backups_go_on_with_another_member() {
+fn backups_fail_over_to_another_member() {
     let mut cluster = Cluster::start("backups");
     let folder = cluster.dir.join("backups");
     // It knows only this one admin door.
@@ -49,7 +49,7 @@ fn backups_go_on_with_another_member() {
 }
 
 #[test]
-fn the_state_of_an_earlier_moment_comes_back() {
+fn the_state_of_an_earlier_time_can_be_restored() {
     let mut cluster = Cluster::start("earlier");
     let file = cluster.dir.join("cluster.json");
     let with = naming(&file);

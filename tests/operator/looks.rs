@@ -10,7 +10,7 @@ use support::pki::Authority;
 use super::*;
 
 #[test]
-fn the_overview_goes_on_with_another_member() {
+fn the_overview_fails_over_to_another_member() {
     let mut cluster = Cluster::start("top");
     let asked = cluster.follower();
     let admin = cluster.node(asked).admin.to_string();
@@ -46,7 +46,7 @@ fn doctor(cluster: &Cluster, more: &[&str]) -> (String, serde_json::Value, Optio
 }
 
 #[test]
-fn the_doctor_finds_what_is_wrong_and_gives_no_secret_away() {
+fn doctor_finds_problems_and_leaks_no_secrets() {
     let mut cluster = Cluster::start("doctor");
     let secret = std::fs::read_to_string(cluster.dir.join("peer.secret")).unwrap();
     let (archive, found, _) = doctor(&cluster, &[]);
@@ -103,7 +103,7 @@ fn the_doctor_finds_what_is_wrong_and_gives_no_secret_away() {
 
 /// A node reads the rights at the admin door again when its configuration changes, unless the new one is invalid.
 #[test]
-fn a_running_node_follows_its_configuration() {
+fn a_running_node_reloads_its_configuration() {
     let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let (file, data) = (scratch.path().join("node.toml"), scratch.path().join("data"));
     let admin = free_port();

@@ -31,7 +31,7 @@ fn status(admin: SocketAddr, ca: &Path, own: &Papers) -> String {
 }
 
 #[test]
-fn new_files_are_for_new_connections_and_bad_ones_for_none() {
+fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     let scratch = scratch();
     let dir = scratch.path();
     let ours = Authority::new(dir, "ours");

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_history_stays_a_history() {
+    fn a_truncated_history_is_still_valid() {
         let mut lines = Vec::new();
         for nth in 0..(HOT_LINES as u64 + 500) {
             lines.push(line(1, Deed::Write, nth + 1, (nth * 10, nth * 10 + 25), Outcome::Ok, 0));

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn each_system_tells_in_its_own_way_who_leads() {
+    fn the_leader_is_detected_for_each_system() {
         const OK: &str = "HTTP/1.1 200 OK\r\n\r\n";
         let etcd = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
         let consul = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);

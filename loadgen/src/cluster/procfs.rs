@@ -136,19 +136,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_blanks_does_not_move_the_fields() {
+    fn a_process_name_with_spaces_does_not_shift_the_fields() {
         let stat = "42 (a) b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 3 0 100 1000 10";
         assert_eq!(cpu_us(stat), Some(3_000_000));
     }
 
     #[test]
-    fn stolen_time_is_the_eighth() {
+    fn steal_time_is_the_eighth_field() {
         assert_eq!(stolen_us("cpu  9 8 7 6 5 4 3 2 1 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n"), 20_000);
         assert_eq!(stolen_us(""), 0);
     }
 
     #[test]
-    fn we_can_look_at_ourselves() {
+    fn the_statistics_of_this_process_are_readable() {
         let own = usage(std::process::id()).expect("we run");
         assert!(own.rss_kb > 100 && own.context_switches > 0, "{own:?}");
         assert_eq!(usage(u32::MAX), None);

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clear_difference_is_one_and_noise_is_none() {
+    fn a_clear_difference_is_significant_and_noise_is_not() {
         let clear = Ratio::of(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
         assert!(
             clear.is_difference() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1,

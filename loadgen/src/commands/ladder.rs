@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_under_way_at_the_end_is_missed_only_beyond_the_objective() {
+    fn the_required_rate_allows_for_requests_in_flight_at_the_end() {
         let asked = |text: &str, secs| {
             let objective: Objective = text.parse().expect("an objective");
             output::keeps_up_from(1000.0, secs, objective.at_most_ns)
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_told_as_it_was_tried() {
+    fn the_reported_rate_equals_the_tested_rate() {
         for rate in [12_345.0 * 0.7, 8_643.0 * 0.9625, 77_777.0 * 0.98125] {
             assert_eq!(output::round(whole(rate)).as_f64(), Some(whole(rate)));
         }

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_taken_by_who_was_told_that_it_is_free() {
+    fn a_waiter_takes_the_lock_when_notified_of_its_release() {
         let mut queue = three();
         // Answered before the first contender's key is deleted.
         assert_eq!(queue.on(1, done(ENTER), 10), Turn::Looks);
@@ -317,7 +317,7 @@ mod tests {
 
     /// Regression: an event from before the release was taken for the handover, whose duration then was negative.
     #[test]
-    fn what_was_heard_before_the_lock_was_given_up_does_not_tell_of_its_end() {
+    fn an_event_from_before_the_release_does_not_grant_the_lock() {
         let mut queue = three();
         assert_eq!(queue.on(1, done(ENTER), 9), Turn::Looks);
         assert_eq!(queue.on(1, done(LOOK), 9), Turn::Waits);
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_nothing_looks_until_the_key_before_its_own_is_there() {
+    fn a_waiter_without_a_watch_polls_until_the_preceding_key_exists() {
         let mut queue = three();
         let nothing = Event::Done { tag: LOOK, code: UNWATCHED, value: 0 };
         assert_eq!(queue.on(2, done(ENTER), 12), Turn::Looks);

@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_of_all_is_where_the_gaps_of_each_overlap() {
+    fn the_overall_gap_is_the_overlap_of_the_gaps_of_all_parts() {
         let one = [(0, 10), (20, 30), (50, 90)];
         let other = [(5, 25), (40, 60), (70, 71), (85, 100)];
         assert_eq!(overlaps(&one, &other), [(5, 10), (20, 25), (50, 60), (70, 71), (85, 90)]);

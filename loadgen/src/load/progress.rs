@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_tells_warm_up_from_window() {
+    fn a_progress_line_distinguishes_warm_up_from_measurement() {
         let plan = crate::plan::tests::plan("--warmup 3 --secs 20").expect("valid");
         let mut tally = Tally::default();
         tally.read.ok = 70;

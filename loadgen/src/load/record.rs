@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tally_survives_the_way_to_another_process() {
+    fn a_tally_round_trips_through_serialization() {
         let mut tally = Tally { sends: 9, refused: 5, bytes_out: 77, ..Tally::default() };
         (1..5000).for_each(|nth| record(&mut tally.write.latency, nth * 3_000));
         record(&mut tally.read.service, 12_345);

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn poisson_has_the_rate_and_the_spread_of_its_law() {
+    fn poisson_arrivals_have_the_expected_rate_and_spread() {
         let all = starts(true);
         assert!((9_700..10_300).contains(&all.len()), "{}", all.len());
         let gaps: Vec<f64> = all.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
@@ -245,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn an_early_caller_is_told_when() {
+    fn an_early_caller_gets_the_next_due_time() {
         let mut open = Open::new(mix(0.0), Rng::new(9), pace(10.0, 1_000_000_000), false, 1_000);
         let Next::At(at) = open.next(0) else { panic!("too early for an operation") };
         assert!(matches!(open.next(at), Next::Op(_, intended) if intended == at));
     }
 
     #[test]
-    fn inserts_are_new_keys_and_reads_find_what_is_there() {
+    fn inserts_use_new_keys_and_reads_use_existing_keys() {
         let picker = Picker::new(Dist::Latest, 1000, 0, 1);
         let mix = Mix::new(Rng::new(1), picker, 50.0, Stamps::new(0));
         let mut mix = mix.writes(Writes::Insert, 1, 3, 20);

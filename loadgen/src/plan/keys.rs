@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn uniform_asks_every_key_alike() {
+    fn uniform_draws_all_keys_equally_often() {
         let counts = counts(Dist::Uniform, false);
         assert!(counts.iter().all(|&count| (800..1200).contains(&count)), "{counts:?}");
     }
 
     #[test]
-    fn zipfian_asks_the_first_rank_as_often_as_the_formula_says() {
+    fn zipfian_draws_the_first_rank_with_the_expected_frequency() {
         let mut counts = counts(Dist::Zipfian, false);
         counts.sort_unstable();
         // 1 / zeta(100, 0.99) is 0.189.

@@ -519,7 +519,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused_in_words() {
+    fn an_impossible_plan_is_refused_with_a_reason() {
         for (flags, word) in [
             ("--conns 0", "--conns"),
             ("--reads 101", "percentage"),

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_apart_and_small_is_a_tenth() {
+    fn names_are_unique_and_the_small_scale_is_a_tenth() {
         for (nth, workload) in ALL.iter().enumerate() {
             assert!(ALL[nth + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
         }

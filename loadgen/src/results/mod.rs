@@ -198,7 +198,7 @@ mod tests {
     use crate::load::record::Tally;
 
     #[test]
-    fn the_log_is_read_by_the_libraries_own_reader() {
+    fn the_histogram_library_can_read_the_log() {
         let mut tally = Tally::default();
         for nanos in [90_000, 100_000, 5_000_000] {
             tally.write.latency.saturating_record(nanos);

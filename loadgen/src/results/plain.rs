@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_of_this_machine_are_named_without_telling_where_they_lie() {
+    fn local_paths_are_replaced_by_placeholders() {
         let at = |path: &str| Some(PathBuf::from(path));
         let plain = Plain::of([
             (at("/src/q/target/data"), "DATA"),

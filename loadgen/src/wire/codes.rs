@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_have_words() {
+    fn error_codes_have_descriptions() {
         assert_eq!(word(Protocol::Zk, -101).as_deref(), Some("no node"));
         assert_eq!(word(Protocol::Etcd, 14).as_deref(), Some("unavailable"));
         assert_eq!(word(Protocol::Etcd, 0), None);

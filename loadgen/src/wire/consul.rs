@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_is_told_from_another_http_server() {
+    fn an_agent_is_distinguished_from_other_http_servers() {
         let mut consul = driver();
         consul.hello(&mut Vec::new());
         assert!(!consul.ready());
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_for_want_of_a_leader_is_no_failure_and_another_500_may_have_happened() {
+    fn a_no_leader_refusal_is_not_a_failure_and_other_500s_have_unknown_outcomes() {
         for (words, wanted) in [
             ("No cluster leader", Verdict::Later(500)),
             ("rpc error getting client: failed to get conn: dial tcp 127.0.0.1:1", Verdict::Later(500)),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_what_the_api_wants() {
+    fn requests_match_the_api() {
         let mut consul = driver();
         let mut out = Vec::new();
         consul.encode(&Op { kind: Kind::Write, key: 7, stamp: 0x4141_4141_4141_4141 }, 0, &mut out);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_refused_in_words() {
+    fn another_protocol_is_refused_with_a_reason() {
         let error = driver().decode(&[0, 0, 0, 4, 1, 2], &mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert!(error.0.contains("HTTP/1.1"), "{error}");
     }

@@ -103,7 +103,7 @@ mod tests {
     use crate::words::{Protocol, ReadMode};
 
     #[test]
-    fn a_question_is_the_documented_one_and_an_answer_counts_if_it_is_whole() {
+    fn queries_match_the_specification_and_only_complete_answers_count() {
         let shape = Shape {
             protocol: Protocol::Dns,
             prefix: "web".into(),

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_proven_before_anything_is_asked() {
+    fn authentication_precedes_all_requests() {
         let mut zk = driver(ReadMode::Local);
         let user = Some(("bob".to_string(), "secret".to_string()));
         Arc::make_mut(&mut zk.shape).access.user = user;
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_whose_sync_failed_is_no_success() {
+    fn a_read_fails_if_its_sync_failed() {
         let mut zk = connected(ReadMode::Linearizable);
         let mut out = Vec::new();
         zk.encode(&Op { kind: Kind::Read, key: 3, stamp: 0 }, 1, &mut out);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_came_too_late_reads_again() {
+    fn a_write_with_a_stale_version_reads_again() {
         let mut zk = connected(ReadMode::Local);
         let (mut out, mut done) = (Vec::new(), Vec::new());
         zk.encode(&Op { kind: Kind::Rmw, key: 3, stamp: 7 }, 2, &mut out);
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_zookeeper_is_refused_in_words() {
+    fn a_server_that_is_not_zookeeper_is_refused_with_a_reason() {
         let mut zk = connected(ReadMode::Local);
         let error = zk.decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert!(error.0.contains("not ZooKeeper"), "{error}");

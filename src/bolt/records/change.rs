@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_comes_back_as_written() {
+    fn a_change_round_trips() {
         let revision = Revision { main: 300, sub: 2 };
         let put = Change {
             revision,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_change_is_told() {
+    fn a_malformed_change_is_an_error() {
         let good = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&good, b"").is_ok());
         assert_eq!(Change::decode(&good, b"\x0a\x05k"), Err("its value is no KeyValue".to_owned()));

@@ -15,7 +15,7 @@ fn read(file: &[u8]) -> Result<(), Error> {
 
 /// If the reader looped for ever, this test would hang.
 #[test]
-fn random_damage_is_an_error_or_nothing() {
+fn random_damage_is_reported_or_harmless() {
     let files = [FRESH, ONCE, TWICE, NESTED].map(captured);
     let mut rng = Rng::new(11);
     let mut found = 0;

@@ -48,7 +48,7 @@ const SERVERS: [(&[u8], Option<u64>, usize, Hashes); 4] = [
 ];
 
 #[test]
-fn hashes_are_etcds() {
+fn hashes_match_etcd() {
     for (file, compacted, _, hashes) in SERVERS {
         let file = captured(file);
         let mut database = Database::open(&file[..]).unwrap();
@@ -61,7 +61,7 @@ fn hashes_are_etcds() {
 }
 
 #[test]
-fn a_servers_file_is_sound() {
+fn a_file_from_a_real_server_is_valid() {
     for (file, _, living, _) in SERVERS {
         let file = captured(file);
         let mut database = Database::open(&file[..]).unwrap();
@@ -136,7 +136,7 @@ fn records_are_written_as_etcd_writes_them() {
 }
 
 #[test]
-fn users_and_leases_are_what_they_were() {
+fn users_and_leases_are_read_correctly() {
     let file = captured(TWICE);
     let mut database = Database::open(&file[..]).unwrap();
     let mut users = database.bucket(AUTH_USERS).unwrap().unwrap();
@@ -175,7 +175,7 @@ fn users_and_leases_are_what_they_were() {
 
 /// Pages of 1024 bytes, and nested buckets.
 #[test]
-fn buckets_lie_within_buckets() {
+fn nested_buckets_are_read() {
     let file = captured(NESTED);
     let mut database = Database::open(&file[..]).unwrap();
     assert!(!database.check_sum().unwrap(), "it has none");

@@ -19,7 +19,7 @@ fn check(buckets: Buckets) {
 }
 
 #[test]
-fn what_a_server_holds_is_written_again() {
+fn the_data_of_a_real_server_can_be_rewritten() {
     for file in [FRESH, ONCE, TWICE, NOTHING] {
         let file = captured(file);
         let mut database = Database::open(&file[..]).unwrap();

@@ -55,7 +55,7 @@ fn all(picture: &Picture, name: &str, at: &str, row: &str) -> Vec<String> {
 }
 
 #[test]
-fn pages_lead_through_everything_once() {
+fn pagination_visits_every_item_once() {
     let mut machine = Machine::new();
     apply(&mut machine, RealmId::Core, core::RAISE, &catalog::LEVEL.to_le_bytes());
     for nth in 0..2 * ROWS + 50 {
@@ -121,7 +121,7 @@ fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
 }
 
 #[test]
-fn who_holds_most_comes_first_and_can_be_ended() {
+fn the_largest_holders_are_listed_first_and_can_be_ended() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
     apply(&mut machine, RealmId::Core, core::RAISE, &catalog::LEVEL.to_le_bytes());
     let mut open = || {
@@ -180,7 +180,7 @@ fn who_holds_most_comes_first_and_can_be_ended() {
 }
 
 #[test]
-fn a_keys_history_is_told_a_page_at_a_time_as_far_as_it_can_be_read() {
+fn the_readable_history_of_a_key_is_paginated() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
     let mut put = |value: usize| {
         let put = Put { key: b"k".to_vec(), value: value.to_string().into(), ..Put::default() };
@@ -212,7 +212,7 @@ fn a_keys_history_is_told_a_page_at_a_time_as_far_as_it_can_be_read() {
 
 /// A password hash or a token's secret lets its reader act as the owner, and no page needs them.
 #[test]
-fn users_and_tokens_guard_the_data_and_are_on_no_page() {
+fn users_and_tokens_protect_the_data_and_are_never_shown() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
     let guard = |machine: &Machine| {
         see(&browser, machine);

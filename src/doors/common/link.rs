@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_gathers_comes_out_in_order_and_in_pieces() {
+    fn buffered_output_is_sent_in_order_and_in_bounded_pieces() {
         let (mut link, mut all) = (Link::default(), Vec::new());
         for n in 0..1000 {
             let reply = vec![n as u8; n];

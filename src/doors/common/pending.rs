@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn permits_end_and_come_back() {
+    fn permits_run_out_and_are_returned() {
         let mut pending = pending(Bounds { writes: 2, ..Bounds::default() });
         let conn = ConnId { slot: 1, generation: 0 };
         (0..2).for_each(|n| {

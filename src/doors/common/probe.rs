@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_from_elsewhere_does_not_come_near_the_server() {
+    fn remotely_registered_probes_cannot_reach_local_addresses() {
         let nets: Arc<[Net]> = ["10.0.0.0/8", "fd00::/8"].map(|net| net.parse().unwrap()).into();
         let [far, narrow] = [Arc::default(), nets.clone()].map(|nets| Reach { is_local: false, nets });
         for (address, anywhere, in_nets) in [

@@ -173,7 +173,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn hosts_are_told_apart_unless_they_are_one() {
+    fn addresses_map_to_distinct_hosts_unless_configured_as_one() {
         let (standing, state) = (Standing { me: NodeId(1), ..Standing::default() }, State::default());
         let name = |config: &Config, from: &str| {
             Context::new(config, &standing).host(from.parse().unwrap(), &state).name

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn pretty_is_four_spaces() {
+    fn pretty_output_indents_by_four_spaces() {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
         let pretty =
             "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";

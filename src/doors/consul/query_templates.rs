@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_fills_in_what_its_template_says() {
+    fn a_template_is_filled_in_from_the_query_name() {
         let template = json!({"Regexp": "^geo-(.*)-([^-]+)$"});
         let scope = Scope::new(&template, "geo-", "geo-db-main-eu").unwrap();
         let mut service = json!({

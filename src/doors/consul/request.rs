@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_told_apart() {
+    fn query_parameters_are_parsed() {
         let of = |query: &str| {
             let cut = |at: [u32; 3]| at.map(|at| at as usize);
             split(query)

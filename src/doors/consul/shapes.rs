@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_filled_in_and_what_is_unknown_left_out() {
+    fn missing_fields_get_defaults_and_unknown_fields_are_dropped() {
         assert_eq!(
             of(NODE, r#"{"meta":{"a":"b"},"Foo":1}"#).unwrap(),
             r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_is_named_as_grpc_go_names_it() {
+    fn invalid_requests_get_the_errors_of_grpc_go() {
         let told = |name: &str, value: &str| {
             let mut request = Request::default();
             request.take(b":path", b"/etcdserverpb.KV/Put");

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_takes_nobodys_number() {
+    fn a_new_member_never_reuses_a_node_id() {
         let member = |node| Member { node: NodeId(node), votes: true, address: String::new() };
         let standing = Standing { members: vec![member(1), member(2)], ..Standing::default() };
         let mut announced = Vec::new();

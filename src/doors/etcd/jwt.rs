@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_key_signs_its_own_reads_and_no_other() {
+    fn a_token_verifies_only_with_the_key_that_signed_it() {
         for (method, private, public) in [
             ("RS256", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
             ("PS512", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_etcds() {
+    fn options_match_etcd() {
         let options =
             Options::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
         assert_eq!((options.method, options.ttl_s), ("HS384", 4200));

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_records_length_is_told_in_front_of_it() {
+    fn a_record_is_prefixed_with_its_length() {
         for (value, lease) in [(&b""[..], 0), (b"v", 1), (&[7; 200], u64::MAX)] {
             let record =
                 Record { key: b"key", value, modified: 300, create: 1, version: 128, lease, flags: 0 };

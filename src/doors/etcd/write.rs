@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guarded_put_is_what_the_transaction_would_be() {
+    fn a_guarded_put_equals_its_transaction() {
         let (mut rng, mut guarded) = (Rng::new(8), 0);
         for _ in 0..20_000 {
             let message = draw(&mut rng);

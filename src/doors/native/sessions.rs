@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_session_that_was_unused_for_longest_makes_room() {
+    fn the_least_recently_used_session_is_evicted() {
         let sessions = Sessions::default();
         for id in 1..=3 {
             assert_eq!(sessions.open(ip(1), 3, Nanos(id)), Room::Free);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_what_has_ended() {
+    fn ended_sessions_leave_no_state() {
         let sessions = Sessions::default();
         for id in 0..1_000 {
             let (by, now) = (ip(id as u8), Nanos(id));

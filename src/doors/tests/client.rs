@@ -143,7 +143,7 @@ fn a_session_writes_once_however_often_connections_break() {
 }
 
 #[test]
-fn without_a_session_a_broken_write_is_told_to_be_unknown() {
+fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     let server = Server::start(7);
     let mut pipe = Pipe::connect(server.config()).unwrap();
     server.breaks.store(500, Ordering::Relaxed);
@@ -165,7 +165,7 @@ fn without_a_session_a_broken_write_is_told_to_be_unknown() {
 
 /// A client that connected to a lagging server received a state older than one that it had already seen.
 #[test]
-fn what_a_client_has_seen_does_not_go_back() {
+fn reads_of_a_client_are_monotonic() {
     let (first, second) = (Server::start(1), Server::start(2));
     let mut pipe = Pipe::connect(Config::new([first.at.to_string(), second.at.to_string()])).unwrap();
     let write = pipe.start_write(&[put(b"k", 1)]).unwrap();
@@ -182,7 +182,7 @@ fn what_a_client_has_seen_does_not_go_back() {
 }
 
 #[test]
-fn patience_ends() {
+fn calls_time_out() {
     let server = Server::start(8);
     let patience = Duration::from_millis(500);
     let mut client = Client::connect(server.config().timeout(patience)).unwrap();
@@ -200,7 +200,7 @@ fn patience_ends() {
 }
 
 #[test]
-fn all_that_the_realm_can_do() {
+fn the_client_supports_all_operations_of_the_realm() {
     let server = Server::start(9);
     let mut client = Client::connect(server.config()).unwrap();
     let many: Vec<Op> = (0..2500).map(|n: u64| put(format!("n{n:04}").as_bytes(), n)).collect();

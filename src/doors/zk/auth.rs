@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_the_references() {
+    fn digests_match_zookeeper() {
         assert_eq!(digest(b"super:test"), b"super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         assert_eq!(digest(b"user:password"), b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=");
     }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_password_makes_super() {
+    fn only_the_right_password_authenticates_the_super_user() {
         let known = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         let mut ids = OwnIds::default();
         assert_eq!(take(b"digest", b"super:no", b"", known, &mut ids), Login::WrongSuper);

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_servers_section_says_who_may_log_in() {
+    fn the_server_section_defines_the_users() {
         let text = "// For the quorum.\nQuorumServer { x.Digest required user_q=\"no\"; };\n/* Clients\n */ Server {\n\
             org.apache.zookeeper.server.auth.DigestLoginModule required\n  user_super=\"a\\\"b;}\"\n user_bob=plain debug=true;\n};\n\
             Client { x.Digest required username=\"eve\"; };";

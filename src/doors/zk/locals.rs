@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_waits_for_its_client_as_long_as_it_was_promised() {
+    fn a_disconnected_session_lasts_until_its_timeout() {
         let register = Register::default();
         register.begin_at(u64::MAX);
         let [one, two] = [(); 2].map(|()| register.open(NodeId(3), Nanos(0)));

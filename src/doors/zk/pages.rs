@@ -241,7 +241,7 @@ mod tests {
 
     /// The expected keys are those of ZooKeeper 3.9.5.
     #[test]
-    fn pages_have_the_references_keys() {
+    fn pages_have_the_same_keys_as_in_zookeeper() {
         let board = Board::new(2);
         let keys = |name: &str| {
             let page = page(name, &board, &Config::default(), 5);

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_refused_as_the_reference_does_it() {
+    fn invalid_changes_are_refused_as_in_zookeeper() {
         let now = shown(true, &format!("{THREE}version=1f"));
         let joining = |text| [Some(text), None, None];
         for (parts, version, code) in [
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_done_when_the_configuration_shows_it() {
+    fn a_change_completes_when_the_configuration_shows_it() {
         let now = shown(true, &format!("{THREE}version=1f"));
         let mut change = asked([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
         let Next::Ask(MemberChange::Become { from, to }) = change.on_shown(Nanos(0), &now) else {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_elses_change_in_between_is_told_or_looked_at_again() {
+    fn a_concurrent_change_causes_a_version_error_or_a_retry() {
         let now = shown(true, &format!("{THREE}version=1f"));
         let of = |version| {
             let mut change = asked([None, Some("3"), None], version);

@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn once_is_once_and_persistent_stays() {
+    fn one_time_watches_fire_once_and_persistent_watches_remain() {
         let mut watches = Watches::default();
         watches.add(Kind::Data, b"/a", conn(1), mode::ONCE);
         watches.add(Kind::Data, b"/a", conn(1), mode::ONCE);
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn recursive_watchers_hear_of_all_below_and_once() {
+    fn recursive_watchers_get_one_event_for_each_change_in_their_subtree() {
         let mut watches = Watches::default();
         watches.add(Kind::Data, b"/", conn(1), mode::RECURSIVE);
         watches.add(Kind::Data, b"/a", conn(1), mode::RECURSIVE);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_the_references() {
+    fn passwords_match_zookeeper() {
         assert_eq!(password(0x0100_0000_0000_0001).to_vec(), hex("054cc74a37327db215e702e20c73f005"));
         assert_eq!(password(0x0100_08b3_13e4_0000).to_vec(), hex("5e65edaa93ce63d36cd29b3e94e897e0"));
     }
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_judged_before_anything_else() {
+    fn lengths_are_checked_first() {
         assert_eq!(take_frame(&hex("000f"), FRAME_MAX), Ok(None));
         assert_eq!(take_frame(&hex("0000000201"), FRAME_MAX), Ok(None));
         assert!(take_frame(&hex("00100000"), FRAME_MAX).is_err());

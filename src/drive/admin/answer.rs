@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_parsed_whole_or_not_yet() {
+    fn only_complete_requests_are_parsed() {
         let text = "POST /transfer?to=2 HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabcGET";
         for end in 0..text.len() - 3 {
             assert_eq!(parse(&text.as_bytes()[..end], 1000).unwrap(), None, "{end}");
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_means_led_and_caught_up() {
+    fn a_ready_node_has_a_leader_and_has_caught_up() {
         let led = Status {
             leader: Some(NodeId(2)),
             serving: true,

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_sites_pages_do_nothing_here() {
+    fn cross_site_requests_are_refused() {
         let said = |method: &str, host: &str, origin: &str, site: &str, right: Right, from: &str| {
             let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
             let (host, origin, site) = (some(host), some(origin), some(site));
@@ -100,7 +100,7 @@ mod tests {
         }
     }
     #[test]
-    fn a_page_changes_only_what_it_may_and_by_its_script() {
+    fn changes_from_a_browser_need_permission_and_the_dashboard_script() {
         let here = SocketAddr::from(([127, 0, 0, 1], 9));
         let said = |is_browser: bool, is_scripted: bool, writes: bool| {
             let origin = is_browser.then(|| "http://localhost:7470".to_owned());

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_lead_to_questions() {
+    fn paths_are_routed_to_requests() {
         for (line, wanted) in [
             ("GET /healthz", "Healthz"),
             ("GET /readyz", "Readyz"),

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_and_nothing_else() {
+    fn only_real_problems_are_reported() {
         let well = |id| told(id, |_| {});
         assert_eq!(said(&[well(1), well(2), well(3)], Some(1)), []);
         let one = said(&[well(1), well(2), silent(3)], Some(1));

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_hour_is_kept_and_nodes_columns_meet() {
+    fn an_hour_is_kept_and_the_columns_of_all_nodes_are_merged() {
         let (mut one, mut other) = (Hour::default(), Hour::default());
         one.add(1_000_000, &[]);
         assert!(one.columns.is_empty(), "what never happens takes no memory");

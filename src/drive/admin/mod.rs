@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_reach_the_node_and_come_back_over_http() {
+    fn http_requests_reach_the_node_and_get_responses() {
         let (asks, mut asked) = lane(4);
         let (mut answer, answers) = lane(4);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_differ_by_what_the_way_does_not_explain() {
+    fn clock_skew_excludes_the_network_delay() {
         assert_eq!(
             [990, 1000, 1015, 1020, 5000].map(|theirs| ahead(theirs, 1000, 1020)),
             [-10, 0, 0, 0, 3980]

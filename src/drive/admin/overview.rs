@@ -258,7 +258,7 @@ pub mod tests {
     }
 
     #[test]
-    fn members_stand_side_by_side_and_their_operations_count_as_one() {
+    fn members_are_listed_together_and_their_operations_are_summed() {
         let behind = told(2, |said| said["status"]["applied"] = 860.into());
         let page = cluster(Some(2), &[told(1, |_| {}), behind, silent(3)], "");
         let roles: Vec<_> =
@@ -275,7 +275,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_write_spends_its_time_somewhere() {
+    fn write_latency_is_broken_down_by_stage() {
         let took = |ms: u64| json!([[ms * 1_000_000, 10]]);
         let stages = |commit, disk, apply| {
             let stage = |(op, ms)| json!({ "of": "batch", "op": op, "took": took(ms) });
@@ -298,7 +298,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_browser_finds_the_door_where_it_listens() {
+    fn links_use_the_address_at_which_the_door_listens() {
         let at = |listen: &str, peer: &str| url(listen.parse().unwrap(), false, peer);
         assert_eq!(at("127.0.0.1:7470", "10.0.0.1:7400"), "http://127.0.0.1:7470");
         assert_eq!(at("0.0.0.0:7470", "node-1.example:7400"), "http://node-1.example:7470");

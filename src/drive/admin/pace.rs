@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shown_is_of_the_last_seconds_only() {
+    fn only_the_last_seconds_are_shown() {
         let mut lanes = [Latency::default(), Latency::default()];
         let latencies = lanes.iter().map(Latency::published).collect();
         let mut paces = Paces::new(vec![Course { of: ("toy", "write"), latencies }], Vec::new());

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_names_batches() {
+    fn batch_selectors_are_parsed() {
         assert_eq!(wanted("slowest"), Some(Wanted::Slowest));
         assert_eq!(wanted("minute-29000000"), Some(Wanted::Minute(29_000_000)));
         assert_eq!(wanted("batches-7-9"), Some(Wanted::Batches(vec![Index(7), Index(9)])));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaders_account_comes_first_and_others_stand_beside_it() {
+    fn the_trace_of_the_leader_comes_first_followed_by_the_others() {
         let seen = |node: u8, index: u64, leads: bool, ms: u64| {
             let applied = Some(Nanos::from_millis(ms));
             shown(node, &Trace { index: Index(index), leads, applied, ..Trace::default() })

@@ -49,7 +49,7 @@ fn the_example_can_be_used() {
 }
 
 #[test]
-fn off_loopback_nobody_has_a_right_that_was_not_given() {
+fn outside_loopback_rights_must_be_granted_explicitly() {
     let rights = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().rights;
     let none = Rights::Given { see: vec![], operate: vec![], read_all: vec![] };
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
@@ -64,7 +64,7 @@ fn off_loopback_nobody_has_a_right_that_was_not_given() {
 }
 
 #[test]
-fn pages_change_something_where_somebody_has_said_who_may() {
+fn pages_allow_changes_only_where_rights_are_configured() {
     let writes = |text: &str| {
         let config = Args::from_toml(text).unwrap().check(2).unwrap();
         config.rights.let_pages_write(config.admin_write)
@@ -75,7 +75,7 @@ fn pages_change_something_where_somebody_has_said_who_may() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_with_a_remedy() {
+fn invalid_settings_are_refused_with_a_remedy() {
     for (text, key, remedy) in [
         ("node = 0", "node", "from 1 to 255"),
         ("nodes = 3", "file", "unknown field"),
@@ -119,7 +119,7 @@ fn what_cannot_work_is_refused_with_a_remedy() {
 }
 
 #[test]
-fn keys_are_bounded_as_the_operator_says() {
+fn key_limits_follow_the_configuration() {
     let allowance = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.allowance;
     let of = |quota, keep| Some(Allowance { quota, keep, member: 0 });
     assert_eq!(allowance(""), None, "the cluster has the word");

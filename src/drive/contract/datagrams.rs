@@ -39,7 +39,7 @@ fn with_datagrams(runtime: Runtime) -> (Rig, SocketAddr) {
 }
 
 #[test]
-fn datagrams_go_back_to_whoever_sent_them() {
+fn datagram_responses_return_to_their_sender() {
     for runtime in EACH {
         let (rig, at) = with_datagrams(runtime);
         let clients: Vec<UdpSocket> = (0..3).map(|_| socket()).collect();
@@ -73,7 +73,7 @@ fn datagrams_go_back_to_whoever_sent_them() {
 
 /// For a client each address of this host is another server.
 #[test]
-fn answers_leave_from_the_address_that_was_asked() {
+fn responses_use_the_destination_address_of_the_request() {
     for runtime in EACH {
         let taken = UdpSocket::bind("0.0.0.0:0").unwrap();
         let port = taken.local_addr().unwrap().port();
@@ -89,7 +89,7 @@ fn answers_leave_from_the_address_that_was_asked() {
 }
 
 #[test]
-fn who_asks_by_datagram_has_a_port_of_its_own() {
+fn an_outgoing_datagram_request_has_its_own_port() {
     for runtime in EACH {
         let (rig, at) = with_datagrams(runtime);
         let (client, asked) = (socket(), socket());

@@ -15,7 +15,7 @@ fn with_peers(runtime: Runtime, probe: Probe, clients_max: usize) -> (Rig, Socke
 
 /// 10,000 idle client connections kept a node from accepting and dialling its peers.
 #[test]
-fn clients_take_no_places_of_peers() {
+fn clients_cannot_take_the_slots_reserved_for_peers() {
     for runtime in EACH {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let probe = Probe { dials_when_asked: Some(other.local_addr().unwrap()), ..Probe::default() };

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_send_without_room_at_its_receiver_hardly_delays_what_comes_next() {
+    fn a_blocked_send_barely_delays_later_operations() {
         let bell = Doorbell::new().unwrap();
         let mut ring = Ring::new(bell.clone(), Arc::default()).unwrap();
         ring.listen_to_bell();

@@ -204,7 +204,7 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
 
 /// A member that had just started once answered reads from a part of its log.
 #[test]
-fn local_reads_wait_for_what_was_known_to_be_decided() {
+fn local_reads_wait_for_the_known_commit_index() {
     let mut world = World::new();
     world.apply.open_at(Index(3));
     world.read(&[0]);
@@ -302,7 +302,7 @@ fn a_reign_counts_from_its_first_batch() {
 /// The clock is read every ten milliseconds. A sign of life once counted from the last reading, so its session ended up to ten
 /// milliseconds early.
 #[test]
-fn a_touch_counts_from_when_it_came() {
+fn a_touch_counts_from_its_arrival() {
     let mut world = World::new();
     world.lead();
     let session = world.open(seconds(1));
@@ -317,7 +317,7 @@ fn a_touch_counts_from_when_it_came() {
 /// Order runs before apply in a round, so apply's next read of a snapshot once stayed in the lane until a heartbeat woke the
 /// loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
 #[test]
-fn news_that_order_acts_upon_ask_for_a_turn() {
+fn output_for_order_requests_another_turn() {
     let mut world = World::new();
     assert!(!world.apply.turn(Nanos(0)).again);
     let base = Base { index: Index(5), ..Base::default() };
@@ -329,7 +329,7 @@ fn news_that_order_acts_upon_ask_for_a_turn() {
 
 /// The first writes after a snapshot began copied thousands of pages in one turn of several milliseconds.
 #[test]
-fn a_turn_that_copies_what_a_snapshot_holds_applies_fewer_commands() {
+fn a_turn_that_copies_snapshot_pages_applies_fewer_commands() {
     let mut world = World::new();
     let in_one_turn = |world: &mut World| {
         world.apply.turn(Nanos(0));
@@ -353,7 +353,7 @@ fn a_turn_that_copies_what_a_snapshot_holds_applies_fewer_commands() {
 /// A write of 600 puts in an exactly-once session took several turns, and only the node whose client waited kept the whole
 /// result: its state differed from the others', and it was quarantined.
 #[test]
-fn a_long_command_leaves_the_same_state_whoever_waits_for_it() {
+fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     let digests = [NodeId(1), NodeId(2)].map(|node| {
         let mut world = World::of(node);
         let ops = (0..600u64).map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));

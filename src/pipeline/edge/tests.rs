@@ -156,7 +156,7 @@ fn a_turns_writes_are_one_parcel_and_its_replies_one_send() {
 }
 
 #[test]
-fn frames_cut_anywhere_are_put_together() {
+fn frames_split_at_any_byte_are_reassembled() {
     let mut stream = Vec::new();
     for n in 0..20u64 {
         stream.extend(frame(Ask::Write, n, &put(&vec![n as u8; (n * 37 % 90) as usize])));
@@ -199,7 +199,7 @@ fn without_permits_a_connection_waits_and_goes_on() {
 }
 
 #[test]
-fn outcomes_for_the_gone_give_their_permits_back() {
+fn outcomes_for_closed_connections_return_their_permits() {
     let mut w = World::new(Bounds { writes: 1, ..Bounds::default() }, Limits::default());
     w.client(0);
     w.bytes(0, &frame(Ask::Write, 1, &put(b"x")));
@@ -260,7 +260,7 @@ fn local_reads_go_to_apply_and_linearizable_ones_to_order() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_not_read_from_and_then_cut() {
+fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
     let limits = Limits { out_high_bytes: 100, out_max_bytes: 1000, ..Limits::default() };
     let mut w = World::new(Bounds::default(), limits);
     w.client(0);
@@ -286,7 +286,7 @@ fn a_client_that_does_not_read_is_not_read_from_and_then_cut() {
 
 /// Otherwise each reply would cost another turn.
 #[test]
-fn a_finished_send_is_news_only_where_something_waits_for_it() {
+fn a_completed_send_wakes_the_edge_only_if_more_output_waits() {
     let mut w = World::new(Bounds::default(), Limits::default());
     w.client(0);
     w.bytes(0, &frame(Ask::Ping, 1, b""));
@@ -317,7 +317,7 @@ fn a_stalled_send_is_cut() {
 }
 
 #[test]
-fn silence_instead_of_hello_is_hung_up_on_after_five_seconds() {
+fn a_client_without_a_hello_is_disconnected_after_five_seconds() {
     let mut w = World::new(Bounds::default(), Limits::default());
     w.connect(0);
     w.client(1);
@@ -331,7 +331,7 @@ fn silence_instead_of_hello_is_hung_up_on_after_five_seconds() {
 }
 
 #[test]
-fn a_last_word_is_sent_before_hanging_up() {
+fn the_final_message_is_sent_before_the_close() {
     let mut w = World::new(Bounds::default(), Limits::default());
     w.client(0);
     w.bytes(0, &frame(Ask::Ping, 1, b""));
@@ -402,7 +402,7 @@ fn idle_connections_own_no_buffers() {
 
 /// Operators must be able to list the most expensive of more connections than one turn visits, and to end one of them.
 #[test]
-fn operators_see_who_costs_most() {
+fn operators_see_the_most_expensive_clients() {
     let mut w = World::new(Bounds::default(), Limits::default());
     (0..2_500).for_each(|slot| w.client(slot));
     for request in 1..=3 {

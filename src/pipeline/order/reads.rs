@@ -145,7 +145,7 @@ mod tests {
 
     /// A door matches answers to requests by their order, and a broken link had lost only the ticket that was asked over it.
     #[test]
-    fn reads_are_answered_in_the_order_of_asking_whatever_becomes_of_their_tickets() {
+    fn reads_are_answered_in_request_order_regardless_of_their_tickets() {
         let mut waiting = WaitingReads::new(BootCount(1));
         let tickets = [1, 2, 3].map(|tag| ask(&mut waiting, tag));
         let ready = waiting.ready(tickets[1]).unwrap();
@@ -163,7 +163,7 @@ mod tests {
 
     /// A link broke: the read behind a check's refresh was sent again, but the refresh was not.
     #[test]
-    fn signs_of_life_go_out_again_with_the_reads_behind_them() {
+    fn keep_alives_are_resent_with_the_reads_behind_them() {
         let mut waiting = WaitingReads::new(BootCount(1));
         waiting.touch(vec![(5, 1)]);
         assert_eq!(waiting.gather(Nanos(1)), [(5, 1)], "nobody reads behind it");

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_roll_comes_whole_or_not_yet() {
+    fn only_a_complete_roll_is_parsed() {
         let (roll, mut bytes) = (Roll(Membership::of_voters(3)), Vec::new());
         roll.encode(ClusterId(7), &mut bytes);
         for end in 0..bytes.len() {

@@ -144,7 +144,7 @@ fn who_is_connected_is_not_forgotten_for_those_who_come_and_go() {
 /// Messages on an earlier connection were once passed on after those of a later one. A batch that a voter had held once, and
 /// replaced since, then counted as what it held when it gave its promise.
 #[test]
-fn a_later_call_ends_the_earlier_ones() {
+fn a_new_connection_replaces_earlier_ones() {
     let (mut peers, mut out, mut wires) = stage(64);
     for (slot, id, call) in [(1, 2, 1), (2, 3, 1), (3, 2, 2)] {
         peers.accept(&mut wires, conn(slot));
@@ -292,7 +292,7 @@ fn another_nodes_admin_door_is_told_what_this_ones_says() {
 
 /// The stage once waited for an unanswered dial long after the network had recovered.
 #[test]
-fn an_unanswered_dial_has_others_beside_it_and_any_answer_counts() {
+fn an_unanswered_dial_is_retried_in_parallel_and_any_answer_counts() {
     let ((mut tx, rx), (news, _out)) = (lane(8), lane(64));
     let (mut peers, mut wires) = (Peers::new(voice(1), CLUSTER, STANDING, rx, news), Wires::default());
     let others = vec![(NodeId(2), "127.0.0.1:9".into())];
@@ -313,7 +313,7 @@ fn an_unanswered_dial_has_others_beside_it_and_any_answer_counts() {
 
 /// As with etcd's certificates: one of the same authority for another host is not valid for this member.
 #[test]
-fn a_certificate_speaks_for_the_member_whose_host_it_names() {
+fn a_certificate_authenticates_the_member_whose_host_it_names() {
     let ((mut tx, rx), (news, _out)) = (lane(8), lane(64));
     let (mut peers, mut wires) = (Peers::new(voice(1), CLUSTER, STANDING, rx, news), Wires::default());
     peers.know_by_host();
@@ -337,7 +337,7 @@ fn a_certificate_speaks_for_the_member_whose_host_it_names() {
 
 /// A removed member still had the secret, and could once remove others.
 #[test]
-fn only_members_have_orders_carried_out() {
+fn only_orders_from_members_are_executed() {
     const ORDER: &str = "order DELETE /member/2";
     for secret in [None, Some(secrets("the secret of ours", false))] {
         let (mut peers, _out, mut wires) = stage(64);
@@ -367,7 +367,7 @@ fn only_members_have_orders_carried_out() {
 }
 
 #[test]
-fn a_removed_member_cannot_call_itself_by_another_ones_name() {
+fn a_removed_member_cannot_impersonate_another_member() {
     let (mut peers, _out, mut wires) = stage(64);
     peers.know_keys(2);
     for (slot, id, key, is_heard) in

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_answer_to_a_question_ends_its_trip() {
+    fn only_the_matching_response_ends_a_round_trip() {
         const TO: NodeId = NodeId(2);
         let mut trips = Trips::default();
         let ask = |trips: &mut Trips, at: u64, epoch: u64, probe: u64| {

@@ -35,7 +35,7 @@ fn what_is_appended_is_there_after_a_restart() {
 }
 
 #[test]
-fn durable_has_no_gap_and_waits_for_the_frame() {
+fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
     let params = Params { segments: 3, ..Params::tiny() }; // No segment has to be created.
     let mut rig = Rig::new(new_disk(3, &params), &params);
     (0..3).for_each(|_| drop(rig.append(1, 100)));
@@ -136,7 +136,7 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
 /// The marks of a snapshot that covers a damaged slot wait for others in flight, and are replaced by the next marks, which have a
 /// higher commit point. The store once still counted the damage then, and stopped.
 #[test]
-fn marks_that_rebase_over_damage_may_name_what_is_decided_behind_it() {
+fn marks_that_rebase_past_damage_may_record_a_later_commit_index() {
     let params = Params::tiny();
     let mut rig = Rig::new(new_disk(3, &params), &params);
     let batches: Vec<Batch> = (0..20).map(|_| rig.append(1, 100)).collect();
@@ -185,7 +185,7 @@ fn a_failed_write_is_final() {
 }
 
 #[test]
-fn a_full_disk_is_announced_and_the_spare_goes_on() {
+fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     let params = Params::tiny();
     let mut disk = new_disk(3, &params);
     disk.capacity = Some(disk.files.values().map(|bytes| bytes.len() as u64).sum());
@@ -454,7 +454,7 @@ fn notices_a_chunk_gone_wrong() -> bool {
 }
 
 #[test]
-fn a_chunk_gone_wrong_is_noticed() {
+fn a_corrupt_chunk_is_detected() {
     assert!(notices_a_chunk_gone_wrong());
 }
 
@@ -475,7 +475,7 @@ fn planted_bugs_of_the_store_are_found() {
 
 /// Short epochs, each with a batch of its own, once used up the last segment before any of them had completed a snapshot.
 #[test]
-fn what_has_come_so_far_goes_past_the_limit() {
+fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };
     let mut rig = Rig::new(new_disk(3, &params), &params);
     for _ in 0..30 {

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rule_that_says_most_of_a_name_decides() {
+    fn the_most_specific_rule_decides() {
         let mut rules = rules(&[
             ("", false, Read),
             ("app/", false, Write),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_written_as_a_whole() {
+    fn writing_a_tree_needs_permission_on_all_of_it() {
         let all = rules(&[("app/", false, Write), ("app/x/y", true, Read), ("b/", false, Read)]);
         let below =
             |rules: &[Rule<'_>], prefix: &str| word_below(rules.iter().copied(), On::Key, prefix.as_bytes());
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_lie_one_behind_the_other() {
+    fn rules_can_be_concatenated() {
         let rules = rules(&[("a", false, Read), ("", true, Deny)]);
         let mut bytes = Vec::new();
         rules.iter().for_each(|rule| rule.write(&mut bytes));

@@ -103,7 +103,7 @@ fn session(id: u8, deletes: u64, delay: u64) -> Op<'static> {
 }
 
 #[test]
-fn the_index_counts_what_changes_something() {
+fn the_index_advances_only_on_real_changes() {
     let mut world = World::new();
     let start = world.state().index();
     world.write(&[key(Verb::Set, "a", "1")]);
@@ -119,7 +119,7 @@ fn the_index_counts_what_changes_something() {
 }
 
 #[test]
-fn conditions_hold_or_nothing_is_done() {
+fn a_failed_condition_changes_nothing() {
     let mut world = World::new();
     let cas = |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
     assert!(!world.write(&[cas(7)]) && world.write(&[cas(0)]) && !world.write(&[cas(0)]));
@@ -157,7 +157,7 @@ fn a_lock_has_one_holder_and_its_count_never_falls() {
 }
 
 #[test]
-fn a_session_ends_when_its_time_is_over_unless_it_was_heard_from() {
+fn a_session_expires_unless_it_is_renewed() {
     let mut world = World::new();
     world.write(&[session(1, 1, 0)]);
     world.write(&[held(Verb::Lock, "a", 1)]);
@@ -198,7 +198,7 @@ fn a_check_that_is_registered_under_other_tags_has_changed() {
 }
 
 #[test]
-fn what_goes_with_what() {
+fn dependent_records_are_removed_in_cascade() {
     let mut world = World::new();
     world.write(&[instance("w1"), instance("w2"), check("c", "w1", "passing"), check("host", "", "passing")]);
     assert_eq!(world.state().instances("web").count(), 2);
@@ -232,7 +232,7 @@ fn what_goes_with_what() {
 
 /// Regression: the first turns recorded no notices, so a reader that subscribed in between waited forever.
 #[test]
-fn who_waits_between_two_turns_looks_again_when_the_command_has_ended() {
+fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let mut world = World::unwatched();
     for n in 0..1_000 {
         world.write(&[key(Verb::Set, &format!("a/{n}"), "")]);
@@ -249,7 +249,7 @@ fn who_waits_between_two_turns_looks_again_when_the_command_has_ended() {
 }
 
 #[test]
-fn what_is_long_takes_many_turns_and_nobody_sees_half_of_it() {
+fn a_long_command_takes_many_turns_but_appears_atomic() {
     let mut world = World::new();
     for hundred in 0..20 {
         let names: Vec<String> = (0..100).map(|nth| format!("t/{hundred}/{nth}")).collect();
@@ -289,7 +289,7 @@ fn the_index_below_a_prefix_never_goes_back() {
 }
 
 #[test]
-fn a_snapshot_brings_everything_back() {
+fn a_snapshot_restores_the_whole_state() {
     let mut world = World::new();
     world.write(&[instance("w1"), check("c", "w1", "passing"), session(1, 0, 0), held(Verb::Lock, "a", 1)]);
     let (digest, index) = (world.machine.digest(), world.state().index());
@@ -306,7 +306,7 @@ fn a_snapshot_brings_everything_back() {
 }
 
 #[test]
-fn a_check_is_critical_unless_it_is_refreshed_and_its_service_goes_in_the_end() {
+fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     let mut world = World::new();
     let check = |status, output| Check {
         id: "c",
@@ -346,7 +346,7 @@ fn a_check_is_critical_unless_it_is_refreshed_and_its_service_goes_in_the_end() 
 }
 
 #[test]
-fn a_server_that_nobody_hears_from_is_none() {
+fn a_silent_server_is_no_longer_treated_as_alive() {
     let mut world = World::new();
     let server = Service { id: SERVERS, name: SERVERS, tags: "[]", ..Service::default() };
     world.write(&[Op::Service(Verb::Set, "n1", server), Op::Lives("n1")]);
@@ -362,7 +362,7 @@ fn a_server_that_nobody_hears_from_is_none() {
 }
 
 #[test]
-fn a_finding_counts_that_comes_from_the_checks_owner() {
+fn only_results_from_the_owner_of_a_check_count() {
     let mut world = World::new();
     let server = Service { id: SERVERS, name: SERVERS, tags: "[]", ..Service::default() };
     let servers = ["s1", "s2", "s3"];

@@ -119,7 +119,7 @@ mod tests {
 
     /// As etcd 3.7 does it: what is kept is never less than was asked for, and up to a tenth of an hour more.
     #[test]
-    fn history_is_kept_for_as_long_as_was_said() {
+    fn history_is_kept_for_the_configured_retention() {
         let ten = compactions(Keep::Span(10 * MINUTE), 41);
         assert_eq!(ten, [(10, 1), (20, 10), (30, 20), (40, 30)]);
         let three_hours = compactions(Keep::Span(180 * MINUTE), 361);
@@ -130,7 +130,7 @@ mod tests {
 
     /// A follower hears nothing while nobody writes, and a node that was down forgets.
     #[test]
-    fn silence_is_time_too() {
+    fn history_ages_during_idle_periods() {
         let mut ageing = Ageing::new(Keep::Span(10 * MINUTE));
         ageing.pass(Nanos(1), 5);
         ageing.pass(Nanos(MINUTE), 9);

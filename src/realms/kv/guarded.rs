@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_the_same_in_half_the_bytes() {
+    fn the_compact_form_is_equivalent_and_half_the_size() {
         let mut rng = Rng::new(3);
         for _ in 0..if cfg!(miri) { 10 } else { 500 } {
             let op = draw(&mut rng);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn other_transactions_are_none() {
+    fn other_transactions_are_not_guarded_puts() {
         let mut rng = Rng::new(5);
         for _ in 0..200 {
             let mut op = draw(&mut rng);

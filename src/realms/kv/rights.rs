@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_are_one() {
+    fn adjacent_ranges_are_merged() {
         let all = [permission("a", "c"), permission("x", ""), permission("c", "e"), permission("m", "\0")];
         let may = |key: &str, end: &str, given: &[Permission]| {
             covers(&Rights::new(false, given.iter()).read, key.as_bytes(), end.as_bytes())

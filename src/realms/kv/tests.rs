@@ -376,7 +376,7 @@ fn over_its_budget_the_realm_compacts_or_refuses() {
 
 /// After four million small writes a node refused others for six seconds, as if its disk were full.
 #[test]
-fn history_goes_faster_than_it_grows_and_alike_everywhere() {
+fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     let free = |level, kv: &mut Kv| {
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: SLICE, ..Envelope::default() };
         let at = Stamp { level, ..Stamp::default() };
@@ -406,7 +406,7 @@ fn history_goes_faster_than_it_grows_and_alike_everywhere() {
 
 /// Leases and rights change without a revision, and snapshots for etcd have them.
 #[test]
-fn a_picture_shows_what_is_there_when_it_is_made() {
+fn a_picture_shows_the_state_at_its_creation() {
     let mut kv = Kv::new();
     let before = kv.picture();
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 60 }));
@@ -415,7 +415,7 @@ fn a_picture_shows_what_is_there_when_it_is_made() {
 
 /// As a command of its own it answers, tells and leaves what the transaction does that it stands for.
 #[test]
-fn a_guarded_put_is_its_transaction() {
+fn a_guarded_put_equals_its_transaction() {
     let (mut rng, mut answers) = (Rng::new(11), [0; 2]);
     let [mut one, mut other] = [Kv::new(), Kv::new()];
     let run = |kv: &mut Kv, kind, payload: &[u8]| {

@@ -67,7 +67,7 @@ fn reloaded(machine: &mut Machine) -> Machine {
 }
 
 #[test]
-fn what_this_build_does_not_know_halts_it() {
+fn an_unknown_command_halts_the_machine() {
     let mut machine = Machine::new();
     let feature = Envelope { feature: FEATURE + 1, ..envelope(RealmId::Register, register::WRITE) };
     assert_eq!(
@@ -108,7 +108,7 @@ fn an_origin_counts_its_commands() {
 /// Regression: boot counts start from the wall clock. If a new disk was formatted while the clock was behind, all of that node's
 /// commands were dropped.
 #[test]
-fn a_new_disk_may_count_its_lives_from_an_earlier_time() {
+fn a_new_disk_may_have_a_lower_boot_count() {
     let mut machine = Machine::new();
     let mut write = |boot, sequence| {
         let origin = Origin::new(NodeId(1), 0, BootCount(boot));
@@ -126,7 +126,7 @@ fn a_new_disk_may_count_its_lives_from_an_earlier_time() {
 }
 
 #[test]
-fn a_request_that_comes_again_gets_its_first_result() {
+fn a_retried_request_gets_its_first_result() {
     let mut machine = Machine::new();
     let session = open(&mut machine, 2);
     let asked = |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
@@ -181,7 +181,7 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
 }
 
 #[test]
-fn results_are_state_on_replicas_where_nobody_waits() {
+fn results_are_stored_on_replicas_without_a_waiting_client() {
     let mut replicas = [Machine::new(), Machine::new()];
     let session = replicas.each_mut().map(|machine| open(machine, 4))[0];
     for request in 1..=600u64 {
@@ -207,7 +207,7 @@ fn results_are_state_on_replicas_where_nobody_waits() {
 }
 
 #[test]
-fn a_session_that_is_not_heard_of_is_proposed_to_expire() {
+fn expiry_is_proposed_for_a_silent_session() {
     let mut machine = Machine::new();
     let session = open(&mut machine, 1);
     machine.lead(Nanos::from_millis(1_000));

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn the_open_list_is_what_clients_send() {
+    fn the_open_acl_matches_the_encoding_of_clients() {
         assert_eq!(list(&[(perm::ALL, "world", "anyone")]), OPEN);
         assert_eq!(list(&[(perm::READ, "world", "anyone")]), READ_ONLY);
     }
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_name_who_logs_in_by_sasl_once_all_members_know_him() {
+    fn sasl_acls_require_their_feature_level() {
         let (bob, none) = (list(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), own(&[]));
         let fix = |level| fix_up(Some(&bob), none.ids(), level, &mut Vec::new());
         assert_eq!((fix(LEVEL - 1), fix(LEVEL)), (Err(code::INVALID_ACL), Ok(())));

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_come_back_as_written() {
+    fn changes_round_trip() {
         let (long, other) = ([7; 500], [8; 500]);
         let changes = [
             Change::Created { path: b"/l", list: &long, parent_list: &other },

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_keeps_the_configuration_true() {
+    fn a_leader_keeps_the_configuration_up_to_date() {
         let member =
             |node, votes| Member { node: NodeId(node), votes, address: format!("10.0.0.{node}:2888") };
         let mut tree = Tree::new();

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stat_comes_back() {
+    fn a_stat_round_trips() {
         let stat =
             Stat { czxid: 1, mzxid: -2, ctime: 3, version: 5, num_children: 9, pzxid: 10, ..Stat::default() };
         let mut out = Vec::new();

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_there_and_back_and_keep_children_together() {
+    fn keys_round_trip_and_keep_children_together() {
         let mut keys = Vec::new();
         for path in ["/", "/a", "/a/b", "/a/b/c", "/a-b", "/a-b/c", "/a/c"] {
             let (mut there, mut back) = (Vec::new(), Vec::new());

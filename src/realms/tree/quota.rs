@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_and_written_as_the_reference_does() {
+    fn limits_use_the_format_of_zookeeper() {
         let hard = Track { count: 5, bytes: -1, count_hard: 10, bytes_hard: 20 };
         let text = b"count=5,bytes=-1=;byteHardLimit=20;countHardLimit=10";
         assert_eq!(hard.text(), text);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn quota_nodes_name_what_they_govern() {
+    fn quota_nodes_map_to_the_paths_that_they_limit() {
         assert_eq!(limited_path(b"/zookeeper/quota/a/b/zookeeper_limits"), Some(&b"/a/b"[..]));
         assert_eq!(limited_path(b"/zookeeper/quota/zookeeper_limits"), None);
         assert_eq!(limited_path(b"/zookeeper/quota/a/zookeeper_stats"), None);

@@ -14,7 +14,7 @@ use super::{ENDING_NODES, Settings};
 use crate::Realm;
 
 #[test]
-fn a_fresh_tree_looks_like_the_references() {
+fn a_fresh_tree_matches_zookeeper() {
     let world = World::new();
     let root = world.stat("/").unwrap();
     assert_eq!((root.cversion, root.num_children, root.pzxid), (-1, 1, 0));
@@ -43,7 +43,7 @@ fn children_count_in_both_versions_and_number_sequences() {
 }
 
 #[test]
-fn stats_keep_who_changed_what_when() {
+fn stats_record_each_change() {
     let mut world = World::new();
     world.create("/n", 0).unwrap();
     let made = world.tree.zxid() as i64;
@@ -58,7 +58,7 @@ fn stats_keep_who_changed_what_when() {
 }
 
 #[test]
-fn checks_come_in_the_references_order() {
+fn checks_run_in_the_same_order_as_in_zookeeper() {
     let mut world = World::new();
     world.create("/e", 1).unwrap();
     for (path, flags, err) in [
@@ -124,7 +124,7 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
 
 /// A client reconnects while its session's expiry is pending. The handshake succeeded, so the session must survive.
 #[test]
-fn a_session_that_has_come_back_does_not_end() {
+fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
     let (keeper, second) = (world.session, world.open());
     let mut payload = Vec::new();
@@ -146,7 +146,7 @@ fn a_session_that_has_come_back_does_not_end() {
 
 /// Ending a session updates each parent once for all its children. Covers a plain parent, one with a quota, and the root.
 #[test]
-fn parents_of_ephemerals_that_go_together_are_right() {
+fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let mut world = World::new();
     let keeper = world.session;
     for path in ["/p", "/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits"] {
@@ -237,7 +237,7 @@ fn a_multi_is_all_or_nothing() {
 }
 
 #[test]
-fn lists_guard_nodes_and_are_counted() {
+fn acls_protect_nodes_and_are_reference_counted() {
     let mut world = World::new();
     assert!(world.ids.add(Scheme::Digest, b"u:h"));
     let own = create_record("/mine", b"secret", &list(31, "auth", ""), 0);
@@ -301,7 +301,7 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
 }
 
 #[test]
-fn quotas_count_and_hold() {
+fn quotas_are_tracked_and_enforced() {
     let mut world = World::new();
     world.create("/q", 0).unwrap();
     world.create("/q/a", 0).unwrap();
@@ -341,7 +341,7 @@ fn a_quota_that_governs_itself_counts_as_it_always_did() {
 }
 
 #[test]
-fn sessions_expire_when_nobody_hears_from_them_and_never_early() {
+fn silent_sessions_expire_but_never_early() {
     let mut world = World::new();
     let ms = Nanos::from_millis;
     world.tree.lead(ms(7));
@@ -366,7 +366,7 @@ fn sessions_expire_when_nobody_hears_from_them_and_never_early() {
 
 /// Regression: a fixed limit of 128 expiries at a time ended ten thousand sessions 600 ms late.
 #[test]
-fn many_sessions_end_together_but_no_more_nodes_than_others_can_wait_for() {
+fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
     let ids: Vec<u64> = (0..3000).map(|_| world.open()).collect();
     world.tree.lead(Nanos(0));
@@ -406,7 +406,7 @@ fn a_returning_client_learns_what_it_missed() {
 }
 
 #[test]
-fn what_does_not_parse_changes_nothing() {
+fn a_malformed_command_changes_nothing() {
     let mut world = World::new();
     let before = digest(&mut world.tree);
     for code in [op::CREATE, op::DELETE, op::SET_DATA, op::SET_ACL, op::MULTI, op::CHECK] {

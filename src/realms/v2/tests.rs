@@ -74,7 +74,7 @@ fn ask(realm: &V2, which: Which, flags: u8, path: &str, since: u64) -> Said {
 }
 
 #[test]
-fn lists_hide_what_is_hidden_and_descend_on_request() {
+fn lists_omit_hidden_nodes_and_recurse_on_request() {
     let mut realm = V2::default();
     for path in ["/a/b/c", "/a/b/_x", "/a-b", "/a/_y/z", "/ab"] {
         set(&mut realm, path);
@@ -90,7 +90,7 @@ fn lists_hide_what_is_hidden_and_descend_on_request() {
 
 /// Expiries are proposed in order, even if a new one precedes one that was already proposed.
 #[test]
-fn nodes_end_on_time_and_once() {
+fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
     realm.lead(Nanos(0));
     for (path, ttl_s) in [("/late", 9), ("/soon", 2), ("/kept", 2)] {
@@ -118,7 +118,7 @@ fn nodes_end_on_time_and_once() {
 }
 
 #[test]
-fn a_large_directory_goes_in_slices_and_as_one_change() {
+fn a_large_directory_is_deleted_in_slices_as_one_change() {
     let mut realm = V2::default();
     (0..1000).for_each(|n| set(&mut realm, &format!("/d/{n}")));
     set(&mut realm, "/d-");
@@ -153,7 +153,7 @@ fn a_thousand_events_are_kept() {
 
 /// Payloads may come from any release of the door, so malformed ones must be harmless.
 #[test]
-fn what_is_no_change_changes_nothing() {
+fn a_malformed_change_has_no_effect() {
     let mut realm = V2::default();
     for path in ["a", "/a/", "/a\0b"] {
         let mut payload = Vec::new();

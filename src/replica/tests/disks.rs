@@ -62,7 +62,7 @@ fn a_node_that_loses_its_state_while_it_stands_does_not_lead() {
 /// Found by reading: the last part of a snapshot arrived after this node had begun to ask for votes, and the grant after
 /// that: it campaigned with a log that was about to be replaced.
 #[test]
-fn a_node_that_is_about_to_get_another_log_does_not_stand() {
+fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     let (mut node, batches) = damaged(&[], &[]);
     append_from_leader(&mut node, &batches[7..]);
     let base = Base::of(batches[5].head());

@@ -15,7 +15,7 @@ fn wants(node: &mut Replica) -> Vec<u64> {
 
 /// A single part per round trip gave 25 MB/s at 10 ms: if the log grew faster, the fetch started again for ever.
 #[test]
-fn many_parts_are_under_way_and_no_more_than_the_disk_takes() {
+fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, batches) = damaged(&[], &[]);
     let base = Base { index: Index(12), ..Base::of(batches[7].head()) };
     let (config, length) = (Membership::of_voters(3), 40 * PART as u64 - 5);

@@ -86,7 +86,7 @@ fn who_asks_for_a_snapshot_has_a_patience_to_fetch_it() {
 }
 
 #[test]
-fn the_log_that_a_member_lacks_is_kept_as_far_as_there_is_room() {
+fn log_that_a_member_lacks_is_retained_while_there_is_room() {
     let (mut world, leader, _, other) = one_was_away();
     let now = world.now;
     for at in [10, 20] {

@@ -192,7 +192,7 @@ fn an_old_copy_of_a_disk_is_refused() {
 /// Founders that were formatted separately: no node leads before all have connected; then the log records their
 /// incarnations.
 #[test]
-fn founders_without_names_meet_first() {
+fn founders_with_unknown_incarnations_meet_first() {
     let open = |id| Member::new(NodeId(id), Incarnation::OPEN, Role::Voter, "");
     let mut world = Small::new(3);
     world.found(3, &Membership::new((1..=3).map(open).collect()));

@@ -77,7 +77,7 @@ fn a_slot_of_which_one_whole_copy_is_left_is_brought_back() {
 
 /// While a voter is missing, nothing is certain: it may have the copy.
 #[test]
-fn nothing_is_cut_before_every_voter_has_spoken() {
+fn nothing_is_truncated_before_every_voter_has_responded() {
     let mut world = after_power_loss([TORN, TORN, WHOLE]);
     world.cut = vec![NodeId(3)];
     world.run(10_000);
@@ -97,7 +97,7 @@ fn a_batch_that_is_damaged_everywhere_stops_the_cluster() {
 /// Seed 575: a single voter whose disk could not cut a torn slot by itself had no other node to ask, and campaigned for
 /// ever.
 #[test]
-fn alone_a_torn_slot_is_cut_and_a_damaged_one_stops_the_node() {
+fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     let alone = |state: SlotState| {
         let world = Small::new(1);
         let node = world.formatted(NodeId(1), Incarnation(1), Membership::of_voters(1), 1);
@@ -171,7 +171,7 @@ fn what_voters_said_of_a_slot_says_nothing_of_one_before_it() {
 /// Seed 236: after a power failure the last batch was torn on two of three nodes, and one of them had also lost an old
 /// batch. It reported only the old one, so the other never learnt that no node had the last batch, and no node could lead.
 #[test]
-fn a_voter_speaks_of_the_slot_that_it_is_asked_about() {
+fn a_voter_reports_on_the_requested_slot() {
     let (mut node, epoch) = candidate_without_its_last_batch(3, true);
     node.on_message(Nanos(2), voice(3), voted(epoch, 5, Word::default()));
     let lost = Word { unsure: Some(Index(3)), ..Word::default() };
@@ -193,7 +193,7 @@ fn a_voter_speaks_of_the_slot_that_it_is_asked_about() {
 /// power, and one disk lost its last batch with its head. The others' batches in that slot neither fitted nor contradicted
 /// the rest of its log.
 #[test]
-fn a_lost_batch_of_which_nothing_is_known_is_what_the_best_log_has() {
+fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     let batches = chain_of(8);
     let held = |history, last| Msg::Voted {
         epoch: Epoch(5),

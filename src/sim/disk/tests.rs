@@ -15,7 +15,7 @@ fn page(byte: u8) -> Block {
 }
 
 #[test]
-fn a_write_is_not_there_before_it_completes() {
+fn a_write_is_invisible_until_it_completes() {
     let mut disk = disk(1);
     Disk::write(&mut disk, 7, File::Segment(0), 0, page(9));
     assert_eq!(disk.platter()[&File::Segment(0)][0], 0);
@@ -57,7 +57,7 @@ fn writes_complete_in_any_order() {
 }
 
 #[test]
-fn a_held_write_is_passed_by_what_comes_later() {
+fn later_writes_overtake_a_held_write() {
     let mut disk = disk(5);
     let until = Nanos::from_millis(900);
     disk.habits.holds = Some(until);
@@ -71,7 +71,7 @@ fn a_held_write_is_passed_by_what_comes_later() {
 }
 
 #[test]
-fn recovery_dies_at_the_write_it_was_told_to() {
+fn recovery_crashes_at_the_chosen_write() {
     let mut disk = disk(4);
     disk.crash_in = Some(2);
     for n in 0..5 {
@@ -84,7 +84,7 @@ fn recovery_dies_at_the_write_it_was_told_to() {
 }
 
 #[test]
-fn without_leave_of_the_atlas_the_disk_does_not_lie() {
+fn the_disk_corrupts_data_only_where_the_atlas_allows() {
     let mut disk = disk(5);
     disk.habits.lost_write = 1.0;
     disk.habits.flipped_read = 1.0;
@@ -100,7 +100,7 @@ fn without_leave_of_the_atlas_the_disk_does_not_lie() {
 }
 
 #[test]
-fn a_write_into_a_place_that_another_is_still_on_its_way_to_is_noticed() {
+fn overlapping_writes_in_flight_are_detected() {
     let mut disk = disk(6);
     Disk::write(&mut disk, 1, File::Segment(0), 0, page(1));
     Disk::write(&mut disk, 2, File::Segment(0), PAGE as u64, page(1));
@@ -110,7 +110,7 @@ fn a_write_into_a_place_that_another_is_still_on_its_way_to_is_noticed() {
 }
 
 #[test]
-fn a_batch_on_a_page_that_cannot_be_read_is_told_by_nobody() {
+fn a_batch_on_an_unreadable_page_does_not_count_as_a_copy() {
     let mut disk = disk(7);
     let mut builder = Builder::default();
     builder.push(&[7; PAGE], 1);

@@ -43,7 +43,7 @@ fn bytes_of(news: &[(NodeId, NetNews)]) -> Vec<u8> {
 }
 
 #[test]
-fn bytes_come_in_order_whatever_the_delays() {
+fn bytes_arrive_in_order_despite_delays() {
     for seed in 0..50 {
         let (mut net, a, _) = two(seed);
         net.weather.loss = 0.3;
@@ -120,7 +120,7 @@ fn a_paused_end_gets_nothing_until_it_resumes() {
 
 /// Regression: bytes sent after a reset were still delivered, so a client mistook the second response for the first.
 #[test]
-fn nothing_comes_behind_a_loss() {
+fn no_bytes_are_delivered_after_a_loss() {
     for seed in 0..50 {
         let (mut net, a, _) = two(seed);
         net.of(NodeId(1)).send(a, vec![1]);

@@ -42,7 +42,7 @@ fn goes_on(world: &mut World) {
 
 /// Regression: the node deleted the newer snapshot without reading it, and halted if no peer could send one.
 #[test]
-fn a_sealed_snapshot_takes_the_place_of_one_that_rots() {
+fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voters in [1, 3] {
         let (mut world, base, newest) = with_two(voters);
         world.machine(ONE).disk.flip(File::Snapshot(base), 100, 3);
@@ -59,7 +59,7 @@ fn a_sealed_snapshot_takes_the_place_of_one_that_rots() {
 
 /// Regression: a single node halted on a damaged batch although its newer snapshot covered that batch.
 #[test]
-fn a_newer_snapshot_makes_good_for_a_damaged_batch() {
+fn a_newer_snapshot_covers_a_damaged_batch() {
     for newest_too in [false, true] {
         let (mut world, base, newest) = with_two(1);
         let expect = Expect { cluster: Some(CLUSTER), node: Some(ONE) };

@@ -56,7 +56,7 @@ fn parts(bytes: &[u8]) -> Result<Vec<(u8, u8, Loaded)>, Damaged> {
 }
 
 #[test]
-fn a_trail_comes_back_with_its_numbers_and_chains() {
+fn a_trail_round_trips_with_its_numbers_and_chains() {
     let mut rng = Rng::new(9);
     for start in [0, 77] {
         let mut trail = Trail::default();
@@ -85,7 +85,7 @@ fn a_trail_comes_back_with_its_numbers_and_chains() {
 }
 
 #[test]
-fn what_is_written_loads_and_slices_do_not_show() {
+fn snapshots_round_trip_regardless_of_slicing() {
     for seed in 0..4 {
         let mut rng = Rng::new(seed);
         let tables = tables(&mut rng, &[10_000, 0, 1, 3_000, 0]);
@@ -101,7 +101,7 @@ fn what_is_written_loads_and_slices_do_not_show() {
 }
 
 #[test]
-fn order_of_writing_does_not_show() {
+fn insertion_order_does_not_affect_the_snapshot() {
     let (mut up, mut down) = (Table::new(), Table::new());
     for n in 0..5_000u64 {
         up.put(&n.to_be_bytes(), &n.to_le_bytes());

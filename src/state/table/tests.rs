@@ -98,7 +98,7 @@ fn a_table_does_what_a_btreemap_does() {
 }
 
 #[test]
-fn a_frozen_view_keeps_its_moment() {
+fn a_frozen_view_ignores_later_writes() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
@@ -135,7 +135,7 @@ fn a_frozen_view_keeps_its_moment() {
 }
 
 #[test]
-fn a_record_made_of_the_one_before_it_lies_where_a_put_would_lay_it() {
+fn a_record_derived_from_its_predecessor_is_placed_as_a_put_would_place_it() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());

@@ -121,7 +121,7 @@ fn a_trail_does_what_a_list_does() {
 }
 
 #[test]
-fn a_frozen_trail_keeps_its_moment() {
+fn a_frozen_trail_ignores_later_writes() {
     let mut rng = Rng::new(4);
     let (mut trail, mut model, mut heads) = (Trail::default(), Model::default(), vec![None; 10]);
     grow(&mut trail, &mut model, &mut heads, &mut rng, 30_000);
@@ -145,7 +145,7 @@ fn a_frozen_trail_keeps_its_moment() {
 }
 
 #[test]
-fn what_does_not_go_on_from_the_last_entry_is_refused() {
+fn entries_that_do_not_continue_the_trail_are_refused() {
     let ends = |all: &[u32]| all.iter().map(|end| end.to_le_bytes()).collect::<Vec<_>>();
     let mut trail = Trail::default();
     for (first, list, bytes, what) in [
@@ -171,7 +171,7 @@ fn what_does_not_go_on_from_the_last_entry_is_refused() {
 
 /// One deletion among many replacements: only the entries of its own block must be read.
 #[test]
-fn plain_blocks_are_passed_over_unread() {
+fn plain_blocks_are_skipped_unread() {
     let mut trail = Trail::default();
     for number in 0..20_000_u64 {
         let turn = if number == 15_000 { Turn::Went } else { Turn::Came };

@@ -229,7 +229,7 @@ mod tests {
 
     /// The documentation must name every key that has an effect.
     #[test]
-    fn the_documentation_lists_what_is_followed() {
+    fn the_documentation_lists_the_supported_keys() {
         let text = include_str!("../../doors/consul/README.md");
         for key in KEYS.iter().filter(|key| matches!(key.does, Does::Sets(_) | Does::Refused(_))) {
             let name = if key.path.is_empty() { format!("-{}", key.flag) } else { key.path.into() };

@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_a_remedy() {
+    fn invalid_settings_are_refused_with_a_remedy() {
         for (flags, file, remedy) in [
             (&["-data-dir=d"][..], "", "CONSUL_HTTP_ADDR"),
             (&["-server"], "", "data_dir cannot be empty"),

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_has_an_owner() {
+    fn the_owner_of_a_used_port_is_found() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let (pid, _) = owner(taken.local_addr().unwrap()).expect("it is this process'");
         assert_eq!(pid, std::process::id());

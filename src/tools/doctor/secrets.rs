@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_opens_doors_is_left_out_and_all_else_stays() {
+    fn secrets_are_redacted_and_other_text_is_kept() {
         let scrubber = Scrubber::new(&Args::default().check(1).unwrap(), "");
         for text in [
             "zk-super = \"super:hunter2\"",

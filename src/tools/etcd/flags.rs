@@ -256,7 +256,7 @@ mod tests {
 
     /// The documentation must name every flag that has an effect.
     #[test]
-    fn the_documentation_lists_what_is_mapped() {
+    fn the_documentation_lists_the_mapped_flags() {
         let text = include_str!("../../doors/etcd/README.md");
         for flag in FLAGS.iter().filter(|flag| matches!(flag.does, Does::Sets(_) | Does::Refused(_))) {
             assert!(

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn gos_forms_are_read() {
+    fn go_flag_syntax_is_parsed() {
         let args =
             ["-name", "a", "--name=b", "--client-cert-auth", "--data-dir", "-d", "-peer-client-cert-auth=F"];
         let wanted = [
@@ -229,7 +229,7 @@ mod tests {
 
     /// The error messages are etcd's.
     #[test]
-    fn what_etcd_does_not_take_is_not_taken() {
+    fn flags_that_etcd_refuses_are_refused() {
         let usage = |text: &str| Err(Stop::Usage(text.into()));
         assert_eq!(said(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
         assert_eq!(said(&["--name"], &[], ""), usage("flag needs an argument: -name"));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_stand_for_flags_that_are_not_given() {
+    fn environment_variables_supply_missing_flags() {
         let environment = [("ETCD_NAME", "a"), ("ETCD_PORT", "tcp://"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
         assert_eq!(
             said(&["--log-level=warn"], &environment, ""),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_replaces_all_the_rest() {
+    fn a_configuration_file_overrides_all_other_settings() {
         let file = "name: 'a b'\nheartbeat-interval: 100\nwatch-progress-notify-interval: 5000000000\nlog-outputs: [stderr]\n\
             listen-client-urls: http://a:1,http://b:2 # two\nwal-dir:\nodd: 1\nclient-transport-security:\n  \
             client-cert-auth: true\npeer-transport-security:\n  cert-file: p.pem\n";

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_says_where_and_whether_in_the_clear() {
+    fn a_url_gives_the_address_and_whether_to_use_tls() {
         let url: Url = "https://[::1]:2379/".parse().unwrap();
         assert_eq!((url.is_tls, url.host(), url.to_string()), (true, "::1", "https://[::1]:2379".into()));
         assert_eq!(url.bind(), Ok("[::1]:2379".parse().unwrap()));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_are_numbered_alike_in_whatever_order_they_stand() {
+    fn founder_ids_do_not_depend_on_the_order_of_the_list() {
         let one = members("b=http://b:1,a=http://a:1,b=http://b:2").unwrap();
         let names: Vec<_> = one.iter().map(|(name, urls)| (&name[..], urls.len())).collect();
         assert_eq!(names, [("a", 1), ("b", 2)]);

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_where_no_key_begins_with_it() {
+    fn the_end_of_a_prefix_range_follows_all_keys_with_that_prefix() {
         assert_eq!(end_of(b"a/"), b"a0");
         assert_eq!(end_of(b"a\xff\xff"), b"b");
         assert_eq!(end_of(b"\xff"), [0]);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_comes_in_base64() {
+    fn binary_data_is_shown_in_base64() {
         let kv = Kv { key: b"k".into(), value: vec![0xff], lease: 26, ..Kv::default() };
         let value = in_json(&kv, true);
         assert_eq!(

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_oldest_of_the_same_cluster_go() {
+    fn only_the_oldest_backups_of_the_same_cluster_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let of = |cluster: u128, index: u64| Trailer {
             cluster: ClusterId(cluster << 96),

@@ -46,7 +46,7 @@ fn an_ensembles_configuration_is_read() {
 }
 
 #[test]
-fn a_server_that_names_itself_by_no_address_is_who_the_others_name() {
+fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
     let file = |one: &str, two: &str| {
         format!("dataDir=/d\nclientPort=2181\nserver.1={one}:2888:3888\nserver.2={two}:2888:3888\n")
     };
@@ -63,7 +63,7 @@ fn a_server_that_names_itself_by_no_address_is_who_the_others_name() {
 }
 
 #[test]
-fn the_servers_may_stand_in_a_file_of_their_own() {
+fn servers_may_be_listed_in_a_separate_file() {
     let zoo = mapped("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
     assert_eq!(zoo.ensemble.unwrap().members.len(), 2);
     assert_eq!(zoo.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
@@ -72,7 +72,7 @@ fn the_servers_may_stand_in_a_file_of_their_own() {
 }
 
 #[test]
-fn members_take_each_other_at_their_word_unless_told_otherwise() {
+fn members_do_not_authenticate_each_other_by_default() {
     let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
     let entered = |keys: config::Args, new| {
         let Zoo { args, ensemble, .. } = mapped(text, "1").unwrap();
@@ -110,7 +110,7 @@ fn an_ensemble_keeps_its_certificates() {
 }
 
 #[test]
-fn the_secure_port_is_the_door_in_tls() {
+fn the_secure_port_serves_the_door_with_tls() {
     let text = "dataDir=/d\nsecureClientPort=2281\nsecureClientPortAddress=127.0.0.1\nssl.clientAuth=want\n\
         zookeeper.ssl.keyStore.location=/k.pem\nssl.keyStore.type=PEM\nssl.trustStore.location=/ca.pem\n";
     let Zoo { args, warnings, .. } = mapped(text, "1").unwrap();
@@ -125,7 +125,7 @@ fn the_secure_port_is_the_door_in_tls() {
 }
 
 #[test]
-fn the_client_port_may_stand_in_the_server_line() {
+fn the_client_port_may_be_given_in_the_server_line() {
     let text = "dataDir=/d\nserver.1=zk1:2888:3888;10.0.0.1:2181\nserver.2=zk2:2888:3888;2182\n";
     let door = |id| mapped(text, id).unwrap().args.doors.zk.zk;
     assert_eq!(door("1"), Some("10.0.0.1:2181".parse().unwrap()));
@@ -133,7 +133,7 @@ fn the_client_port_may_stand_in_the_server_line() {
 }
 
 #[test]
-fn what_cannot_be_is_said() {
+fn invalid_settings_are_reported() {
     for (text, id, word) in [
         ("clientPort=x", "1", "clientPort"),
         ("dataDir=/d\nserver.1=zk1:1:2\nserver.2=nowhere:1:2", "2", "nowhere"),

@@ -16,7 +16,7 @@ static ROW: &Fields = &[
 ];
 
 #[test]
-fn rows_fit_as_they_do_in_consul() {
+fn filters_match_rows_as_in_consul() {
     let row = json!({
         "Node": "db-1", "Port": 80, "Tags": ["eu", "v2"], "Meta": {"os": "linux", "a b": "x"},
         "TaggedAddresses": {"lan": {"Address": "10.0.0.1", "Port": 8080}},
@@ -62,7 +62,7 @@ fn rows_fit_as_they_do_in_consul() {
 }
 
 #[test]
-fn what_is_no_filter_is_refused_with_a_reason() {
+fn malformed_filters_are_refused_with_a_reason() {
     for (text, why) in [
         ("Nobody == 3", "Selector \"Nobody\" is not valid"),
         ("Node.Name == 3", "Selector \"Node.Name\" is not valid"),
@@ -87,7 +87,7 @@ fn what_is_no_filter_is_refused_with_a_reason() {
 }
 
 #[test]
-fn nesting_has_an_end_and_length_has_none() {
+fn nesting_is_limited_but_length_is_not() {
     for deep in ["(", "not "] {
         assert!(Filter::new(&(deep.repeat(100_000) + "Port == 80"), ROW).is_err());
     }

@@ -74,7 +74,7 @@ fn greeted() -> (Server<u8>, Vec<u8>) {
 }
 
 #[test]
-fn a_call_is_heard_and_answered_whatever_pieces_it_comes_in() {
+fn a_call_is_received_and_answered_however_it_is_split() {
     let mut input = PREFACE.to_vec();
     put_settings(&mut input, &[(setting::INITIAL_WINDOW_SIZE, 70_000)]);
     input.extend(headers(1, "/a", frame::END_HEADERS));
@@ -150,7 +150,7 @@ fn content_waits_for_its_clients_windows_and_for_room() {
 }
 
 #[test]
-fn what_a_client_may_send_is_given_back_as_it_is_taken() {
+fn the_receive_window_is_replenished_as_data_is_consumed() {
     let (mut server, mut out) = greeted();
     hear(&mut server, &headers(1, "/a", 4), &mut out).unwrap();
     let piece = data(1, &[0; 16_000], 0);
@@ -213,7 +213,7 @@ fn headers_come_in_pieces_and_faults_end_the_connection() {
 }
 
 #[test]
-fn streams_that_are_given_up_take_what_waits_with_them() {
+fn resetting_a_stream_drops_its_pending_output() {
     let (mut server, mut out) = greeted();
     hear(&mut server, &headers(1, "/a", 5), &mut out).unwrap();
     server.send(1, 10, &mut out, |out| out.extend_from_slice(&[1; 100]));
@@ -241,7 +241,7 @@ fn thousands_of_streams_are_reset_as_fast_as_one() {
 }
 
 #[test]
-fn long_content_is_split_where_it_lies() {
+fn long_content_is_split_in_place() {
     for length in [0, 1, 99, 100, 101, 300, 301] {
         let content: Vec<u8> = (0..length).map(|at| at as u8).collect();
         let mut out = vec![7; 3 + frame::HEAD];
@@ -278,7 +278,7 @@ fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
 }
 
 #[test]
-fn an_initial_window_makes_no_stream_too_wide() {
+fn a_new_initial_window_cannot_overflow_a_stream_window() {
     let settings = |values: &[u32]| {
         let mut out = Vec::new();
         let entries: Vec<_> = values.iter().map(|value| (setting::INITIAL_WINDOW_SIZE, *value)).collect();

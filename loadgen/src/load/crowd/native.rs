@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_hangs_on_the_lease_and_a_watch_that_fired_is_cancelled() {
+    fn a_lock_is_attached_to_the_lease_and_a_fired_watch_is_cancelled() {
         let mut native =
             Native::new(&Settings { value: Vec::new(), session_ms: 4500, access: Default::default() });
         native.connection.ready = true;
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_that_does_not_hold_tells_the_revision_there_is() {
+    fn a_failed_guard_returns_the_current_revision() {
         let mut native =
             Native::new(&Settings { value: Vec::new(), session_ms: 4500, access: Default::default() });
         native.connection.ready = true;

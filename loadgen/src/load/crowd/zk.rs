@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_multi_fails_with_the_code_of_its_culprit() {
+    fn a_multi_fails_with_the_code_of_the_failed_operation() {
         let part = |code: i32| {
             let mut out = Vec::new();
             put_head(-1, false, &mut out);

@@ -61,7 +61,7 @@ impl Source for Due {
 
 /// Regression: a turn that wrote to each of 500 connections took so long that the next operations were late.
 #[test]
-fn what_is_due_goes_out_on_a_row_of_connections_and_the_next_turn_is_the_next_ones() {
+fn due_requests_rotate_over_groups_of_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut engine = engine::<Native>(&listener, Protocol::Native, 200);
     thread::spawn(move || null::serve(Protocol::Native, listener, 8, None));
@@ -87,7 +87,7 @@ fn what_is_due_goes_out_on_a_row_of_connections_and_the_next_turn_is_the_next_on
 
 /// Regression: Consul without a leader refuses at once, and a closed loop counted 79,000 errors in seconds.
 #[test]
-fn a_refusal_for_want_of_a_leader_is_asked_again_and_is_no_error() {
+fn a_no_leader_refusal_is_retried_and_not_counted_as_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut engine = engine::<Consul>(&listener, Protocol::Consul, 1);
     let server = thread::spawn(move || {

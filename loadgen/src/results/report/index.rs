@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_lies_between_the_marks_is_made() {
+    fn only_the_text_between_the_markers_is_generated() {
         let text = format!("a\n{BEGIN}\nold\n{END}\nb\n");
         let new = replaced(&text, "new\n").expect("marked");
         assert_eq!(new, format!("a\n{BEGIN}\nnew\n{END}\nb\n"));

@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn axes_hold_what_is_drawn_on_them() {
+    fn axes_cover_all_plotted_values() {
         let axis = Axis::of(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
         assert_eq!(axis.ticks(), [1.0, 10.0, 100.0, 1000.0, 10_000.0]);
         assert!((axis.at(100.0) - 50.0).abs() < 1e-9);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_chart_is_none() {
+    fn an_empty_chart_is_omitted() {
         let mut chart = Chart {
             x: ("s", Scale::Linear),
             y: ("ops", Scale::Linear),

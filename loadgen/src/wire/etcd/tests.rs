@@ -49,7 +49,7 @@ fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn later_requests_name_their_headers_by_number() {
+fn later_requests_use_indexed_headers() {
     let mut etcd = driver();
     let put = Op { kind: Kind::Write, key: 1, stamp: 9 };
     let mut first = Vec::new();
@@ -98,14 +98,14 @@ fn an_answer_completes_with_its_revision() {
 }
 
 #[test]
-fn another_protocol_is_refused_in_words() {
+fn another_protocol_is_refused_with_a_reason() {
     let error =
         driver().decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
     assert!(error.0.contains("not HTTP/2"), "{error}");
 }
 
 #[test]
-fn a_guard_goes_by_what_was_seen_last_and_asks_again_when_it_does_not_hold() {
+fn a_guard_uses_the_last_seen_revision_and_retries_on_failure() {
     let shape = Shape { checked: false, seen: (0..3).map(AtomicU64::new).collect(), ..shape() };
     let mut etcd = greeted(shape);
     let (mut out, mut done) = (Vec::new(), Vec::new());

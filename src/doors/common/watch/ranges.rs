@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_finds_what_a_list_would_find() {
+    fn lookups_agree_with_a_linear_search() {
         for seed in 0..40 {
             let mut rng = Rng::new(seed);
             let mut ranges = Ranges::default();

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_those_of_go() {
+    fn timestamps_match_go() {
         let bytes = moment(1_700_000_000_250);
         assert_eq!(bytes[..9], [1, 0, 0, 0, 14, 220, 229, 232, 0]);
         assert_eq!((bytes.len(), read_moment(&bytes)), (15, Some(1_700_000_000_250)));

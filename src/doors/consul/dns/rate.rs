@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_has_its_share_of_each_second() {
+    fn each_network_has_a_rate_limit_per_second() {
         let mut rate = Rate::default();
         let mut admits = |ms, from: &str| rate.admits(Nanos::from_millis(ms), from.parse().unwrap(), 2);
         assert!(admits(0, "10.0.0.1") && admits(1, "10.0.0.2") && !admits(2, "10.0.0.3"));

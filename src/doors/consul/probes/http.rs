@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_has_a_meaning_once_it_is_whole() {
+    fn a_response_is_evaluated_once_it_is_complete() {
         let mut talk = http("http://a/x?y=1");
         assert_eq!(place(talk.go_on(Event::Begins)), ("a".into(), 80, false));
         let Step::Say(request) = talk.go_on(Event::Connected) else { panic!() };
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn no_check_writes_a_request_of_its_own() {
+    fn a_check_cannot_inject_http_lines_through_its_url_or_method() {
         let line = " HTTP/1.1\r\nX: y";
         for mut bad in
             [http(&format!("http://a/{line}")), Http { method: format!("GET /{line}"), ..http("http://a/") }]

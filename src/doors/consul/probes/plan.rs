@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn no_header_holds_another_line() {
+    fn headers_cannot_contain_line_breaks() {
         let probe = r#""Kind":"http","HTTP":"http://a","Header":{"A":["1","2"],"B":["x\r\nC: y"]}"#;
         let all = Plan::read(probe, "n", "", false).protocol.http.headers;
         assert_eq!(all, [("A".to_string(), "1".to_string()), ("A".into(), "2".into())]);

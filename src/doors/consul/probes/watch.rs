@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_changes_when_it_was_found_often_enough() {
+    fn a_status_changes_after_enough_equal_results() {
         let mut watch = watch(
             r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
             "",
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_dead_that_has_answered_once_and_then_not_for_ten_seconds() {
+    fn a_host_that_has_responded_before_is_dead_after_ten_silent_seconds() {
         let second = |second: u64| Nanos(second * 1_000_000_000);
         let mut never = watch(r#""Kind":"host""#, "not yet");
         assert_eq!(never.find(second(60), "critical", SILENT), None);

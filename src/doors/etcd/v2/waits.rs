@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_wakes_whom_it_concerns() {
+    fn a_change_wakes_only_matching_waiters() {
         assert_eq!(woken(b"\0/a/b"), [1, 3, 5]);
         assert_eq!(woken(b"\0/a"), [1, 3, 4]);
         assert_eq!(woken(b"\x01/a"), [1, 3, 4, 5, 6], "a directory goes with all that lies in it");

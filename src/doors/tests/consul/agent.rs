@@ -26,7 +26,7 @@ fn get(world: &mut World, conn: quorate_base::ConnId, path: &str) -> (u16, Value
 }
 
 #[test]
-fn a_refresh_that_says_nothing_new_is_not_logged() {
+fn an_unchanged_refresh_is_not_logged() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);
@@ -52,7 +52,7 @@ fn a_refresh_that_says_nothing_new_is_not_logged() {
 }
 
 #[test]
-fn a_server_is_ended_from_its_own_host_only() {
+fn a_server_can_be_stopped_only_from_its_own_host() {
     let mut world = world();
     let here = connect(&mut world, 1);
     world.from = "10.0.0.7:1".parse().unwrap();
@@ -68,7 +68,7 @@ fn member(world: &mut World, conn: quorate_base::ConnId) -> Value {
 }
 
 #[test]
-fn a_server_that_was_told_to_leave_has_not_failed() {
+fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
     for (told, ending, ended) in [(true, 2, 3), (false, 1, 4)] {
         let mut world = world();
         let conn = connect(&mut world, 1);
@@ -117,7 +117,7 @@ fn equal_names_on_two_hosts_are_two_services() {
 }
 
 #[test]
-fn local_health_is_that_of_the_worst() {
+fn local_health_is_the_worst_status() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let web = |id: &str, status: &str| {
@@ -138,7 +138,7 @@ fn local_health_is_that_of_the_worst() {
 }
 
 #[test]
-fn a_service_is_told_anew_when_it_has_changed() {
+fn a_blocking_service_query_returns_when_the_service_changes() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":1}"#);
@@ -176,7 +176,7 @@ fn an_invalid_check_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_log_is_shown_as_it_is_written() {
+fn the_log_is_streamed_as_it_is_written() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let line = |level, text: &str| lines::put(Line { level, at: "now".into(), text: text.into() });
@@ -194,7 +194,7 @@ fn the_log_is_shown_as_it_is_written() {
 }
 
 #[test]
-fn metrics_are_told_again_and_again() {
+fn metrics_are_streamed_periodically() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     world.bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
@@ -212,7 +212,7 @@ fn metrics_are_told_again_and_again() {
 }
 
 #[test]
-fn a_node_that_does_not_answer_can_be_taken_out() {
+fn an_unresponsive_node_can_be_removed() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let dead = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;

@@ -38,7 +38,7 @@ fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64
 }
 
 #[test]
-fn a_snapshot_brings_everything_back_elsewhere_and_leaves_the_servers() {
+fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     let mut old = world();
     let conn = connect(&mut old, 1);
     let session = ask(&mut old, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
@@ -74,7 +74,7 @@ fn a_snapshot_brings_everything_back_elsewhere_and_leaves_the_servers() {
 }
 
 #[test]
-fn the_name_of_a_server_that_is_no_more_is_free() {
+fn the_name_of_a_former_server_can_be_reused() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let node = |id: u8, more: &str| {
@@ -140,7 +140,7 @@ fn a_long_record_is_parsed_in_linear_time() {
 
 /// Staged records occupy every server's catalog until the upload ends.
 #[test]
-fn a_snapshot_that_does_not_get_on_is_given_up_and_forgotten() {
+fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let mut rng = quorate_base::Rng::new(1);
@@ -192,7 +192,7 @@ fn a_snapshot_that_does_not_get_on_is_given_up_and_forgotten() {
 }
 
 #[test]
-fn changes_come_in_their_order_deletions_too() {
+fn changes_and_deletions_are_returned_in_order() {
     let mut world = world();
     let [conn, waiter] = [1, 2].map(|slot| connect(&mut world, slot));
     let mut run = |request: &str| ask(&mut world, conn, request, "");
@@ -241,7 +241,7 @@ fn changes_come_in_their_order_deletions_too() {
 }
 
 #[test]
-fn lists_of_keys_come_in_parts() {
+fn key_lists_are_paginated() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let mut run = |request: &str| ask(&mut world, conn, request, "").1;
@@ -267,7 +267,7 @@ fn lead(world: &mut World) {
 }
 
 #[test]
-fn a_key_with_a_time_fades_unless_it_is_written_again() {
+fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     for request in

@@ -44,7 +44,7 @@ fn ambiguous_framing_closes_the_connection() {
 
 /// Regression: the head was parsed again for every byte, which stalled the lane for a second or more.
 #[test]
-fn a_head_that_comes_in_two_parts_is_read_a_few_times() {
+fn a_split_head_is_parsed_only_a_few_times() {
     let (mut world, began) = (world(), std::time::Instant::now());
     let head = format!("GET /v1/kv/a HTTP/1.1\r\nA: {}\r\n\r\n", "x".repeat(16_000));
     for _ in 0..20 {
@@ -58,7 +58,7 @@ fn a_head_that_comes_in_two_parts_is_read_a_few_times() {
 }
 
 #[test]
-fn a_request_that_does_not_come_to_its_end_is_given_up() {
+fn an_incomplete_request_times_out() {
     let mut world = world();
     let [slow, other] = [1, 2].map(|slot| connect(&mut world, slot));
     for beginning in ["PUT /v1/k", "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\n1234"] {
@@ -80,7 +80,7 @@ fn a_request_that_does_not_come_to_its_end_is_given_up() {
 }
 
 #[test]
-fn a_path_means_one_thing_however_it_is_spelled() {
+fn equivalent_spellings_of_a_path_are_treated_alike() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     ask(&mut world, conn, "PUT /v1/kv/b", "x");
@@ -115,7 +115,7 @@ fn a_path_means_one_thing_however_it_is_spelled() {
 }
 
 #[test]
-fn a_body_that_is_wrong_costs_its_request_and_no_more() {
+fn a_malformed_body_fails_only_its_request() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let deep = format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
@@ -160,7 +160,7 @@ fn web_pages_of_other_hosts_are_refused() {
 }
 
 #[test]
-fn one_address_has_so_many_connections() {
+fn connections_per_address_are_limited() {
     let mut world = guarded(Config { per_address_max: 2, ..config() });
     let [first, _, third] = [1, 2, 3].map(|slot| connect(&mut world, slot));
     assert_eq!(status(&heard(&mut world, third)), ["429"]);

@@ -47,7 +47,7 @@ fn keys(body: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn a_long_list_shows_one_moment_and_waits_for_its_reader() {
+fn a_long_list_is_consistent_and_respects_backpressure() {
     let mut world = world();
     fill(&mut world, 3_000);
     let [reader, writer] = [1, 2].map(|slot| connect(&mut world, slot));
@@ -91,7 +91,7 @@ fn a_long_list_is_compressed_if_the_client_accepts_gzip() {
 }
 
 #[test]
-fn folders_are_passed_over_and_filters_look_at_each_row() {
+fn folders_are_skipped_and_filters_apply_to_each_row() {
     let mut world = world();
     fill(&mut world, 2_000);
     let conn = connect(&mut world, 1);
@@ -116,7 +116,7 @@ fn folders_are_passed_over_and_filters_look_at_each_row() {
 }
 
 #[test]
-fn all_who_wait_for_a_long_list_get_it() {
+fn all_waiters_receive_a_long_list() {
     let mut world = world();
     fill(&mut world, 3_000);
     let [first, second, writer] = [1, 2, 3].map(|slot| connect(&mut world, slot));
@@ -137,7 +137,7 @@ fn all_who_wait_for_a_long_list_get_it() {
 }
 
 #[test]
-fn a_stale_answer_says_how_old_it_may_be() {
+fn a_stale_response_reports_its_maximum_age() {
     let mut world = world();
     let me = Member { node: NodeId(1), votes: true, address: "127.0.0.1:7400".into() };
     let standing = Standing {

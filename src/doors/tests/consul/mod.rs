@@ -84,7 +84,7 @@ pub fn parse(response: &str) -> (u16, String, u64) {
 }
 
 #[test]
-fn keys_are_put_and_got() {
+fn keys_are_written_and_read() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     assert_eq!(ask(&mut world, conn, "PUT /v1/kv/a?flags=7", "hello").1, "true");
@@ -100,7 +100,7 @@ fn keys_are_put_and_got() {
 }
 
 #[test]
-fn requests_that_come_together_are_answered_in_order() {
+fn pipelined_requests_are_answered_in_order() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let put = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
@@ -192,7 +192,7 @@ fn a_blocking_query_wakes_when_its_record_is_deleted() {
 }
 
 #[test]
-fn a_query_without_news_is_answered_when_its_time_is_over() {
+fn a_blocking_query_without_changes_returns_at_its_timeout() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let (_, _, index) = ask(&mut world, conn, "GET /v1/catalog/nodes", "");
@@ -205,7 +205,7 @@ fn a_query_without_news_is_answered_when_its_time_is_over() {
 }
 
 #[test]
-fn a_service_is_registered_on_the_host_that_asks() {
+fn a_service_is_registered_on_the_host_of_the_caller() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let web = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
@@ -236,7 +236,7 @@ fn sessions_are_made_renewed_and_ended() {
 }
 
 #[test]
-fn a_transaction_is_done_as_a_whole() {
+fn a_transaction_is_atomic() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let run = |world: &mut World, body: &str| ask(world, conn, "PUT /v1/txn", body);
@@ -252,7 +252,7 @@ fn a_transaction_is_done_as_a_whole() {
 }
 
 #[test]
-fn a_request_waits_until_all_members_know_of_the_catalog() {
+fn a_request_waits_until_all_members_support_the_catalog() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     world.say(EdgeOut::Standing(alone(0).into()));

@@ -81,7 +81,7 @@ fn a_status_set_by_a_client_lasts_until_the_next_probe() {
 }
 
 #[test]
-fn an_alias_is_as_its_service_is() {
+fn an_alias_check_follows_the_health_of_its_service() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let web = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;

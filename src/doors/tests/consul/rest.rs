@@ -29,7 +29,7 @@ fn names(body: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_prepared_query_answers_with_what_works() {
+fn a_prepared_query_returns_healthy_instances() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     webs(&mut world, conn);
@@ -48,7 +48,7 @@ fn a_prepared_query_answers_with_what_works() {
 }
 
 #[test]
-fn the_template_that_begins_most_like_a_name_answers_for_it() {
+fn the_template_with_the_longest_matching_prefix_is_used() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     webs(&mut world, conn);
@@ -81,7 +81,7 @@ fn a_query_ends_with_its_session() {
 }
 
 #[test]
-fn lists_begin_with_what_is_near() {
+fn lists_are_sorted_by_distance() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     webs(&mut world, conn);
@@ -180,7 +180,7 @@ fn each_host_that_waits_for_events_gets_its_own() {
 }
 
 #[test]
-fn each_host_that_waits_for_its_service_hears_of_its_own() {
+fn each_waiting_host_receives_its_own_service() {
     let mut world = world();
     let here = connect(&mut world, 1);
     world.from = "10.0.0.7:1".parse().unwrap();

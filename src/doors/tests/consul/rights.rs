@@ -183,7 +183,7 @@ fn all_but(missing: On, word: &str) -> String {
 }
 
 #[test]
-fn every_request_needs_the_right_of_its_line_and_no_other() {
+fn every_route_needs_exactly_its_listed_permissions() {
     let mut wrong = Vec::new();
     for route in ROUTES {
         let Right(on, access) = route.right;
@@ -256,7 +256,7 @@ fn hidden_rows_are_reported_to_callers_with_a_token() {
 }
 
 #[test]
-fn no_answer_tells_a_secret_to_callers_who_may_not_write_acls() {
+fn secrets_are_hidden_from_callers_who_may_not_write_acls() {
     for rules in [all_but(On::Acl, "write"), all_but(On::Nothing, "read")] {
         for route in ROUTES {
             let (_, answer) = Stage::play_raw(&rules, route);

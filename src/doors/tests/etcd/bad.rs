@@ -59,7 +59,7 @@ fn some_bytes(rng: &mut Rng) -> Vec<u8> {
 }
 
 #[test]
-fn no_bytes_break_the_door() {
+fn random_bytes_do_not_crash_the_door() {
     for seed in 0..400 {
         let (mut rng, mut w) = (Rng::new(seed), world());
         let mut bystander = Client::new(&mut w, 9);
@@ -78,7 +78,7 @@ fn no_bytes_break_the_door() {
 
 /// Regression: each frame copied the whole partial message, so one megabyte in four-byte frames blocked the lane for 30 s.
 #[test]
-fn a_message_in_many_frames_costs_what_it_weighs() {
+fn a_message_in_many_frames_takes_linear_time() {
     let (mut w, mut out, mut message) = (world(), Vec::new(), Vec::new());
     let mut client = Client::new(&mut w, 0);
     put_bytes(&mut message, 1, b"k");
@@ -97,7 +97,7 @@ fn a_message_in_many_frames_costs_what_it_weighs() {
 
 /// A malformed or truncated message ends its call with grpc-go's error, and cancels the call's watches.
 #[test]
-fn what_is_no_message_ends_its_call() {
+fn a_malformed_message_ends_its_call() {
     let (mut w, no_message) = (world(), "proto: cannot parse invalid wire-format data");
     let mut client = Client::new(&mut w, 0);
     let create = b"\x0a\x03\x0a\x01k";
@@ -140,7 +140,7 @@ fn what_is_no_message_ends_its_call() {
 
 /// Exceeding a limit affects only the offending client, and is counted.
 #[test]
-fn one_client_has_so_many_calls_and_connections() {
+fn calls_and_connections_per_client_are_limited() {
     let mut w = planned(Config { per_address_max: 2, ..Config::default() });
     let mut client = Client::new(&mut w, 0);
     let mut out = Vec::new();

@@ -33,7 +33,7 @@ fn ended(heard: &[Heard], with: u8) -> usize {
 
 /// Regression: a new request's deadline overwrote the connection's alarm, which delayed parked calls until that deadline.
 #[test]
-fn calls_that_wait_for_room_go_on_once_there_is_some() {
+fn parked_calls_resume_when_the_output_drains() {
     let mut w = world();
     let mut client = crowded(&mut w, 300);
     w.net.stuck.clear();

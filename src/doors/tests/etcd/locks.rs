@@ -108,7 +108,7 @@ fn the_key_of_a_caller_that_is_gone_is_removed() {
 
 /// Two calls with the same lease share a key. The key belongs to the call that created it.
 #[test]
-fn a_caller_that_is_gone_leaves_the_lock_of_another_call() {
+fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
     let mut w = world();
     let mut holder = Client::new(&mut w, 1);
     grant(&mut w, &mut holder, LEASE);

@@ -27,7 +27,7 @@ fn revision(response: &[u8]) -> u64 {
 }
 
 #[test]
-fn what_is_put_is_found_and_watched() {
+fn a_put_is_visible_to_ranges_and_watches() {
     let mut w = world();
     let (mut one, mut other) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
     let mut out = Vec::new();
@@ -68,7 +68,7 @@ fn a_long_range_is_one_response_of_one_revision() {
 
 /// Regression: unread ranges were polled in a loop, which kept a core busy.
 #[test]
-fn lists_that_nobody_reads_are_left_alone() {
+fn unread_ranges_are_not_polled() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
     for n in 0..300 {
@@ -94,7 +94,7 @@ fn lists_that_nobody_reads_are_left_alone() {
 
 /// Regression: a range with a stalled reader pinned every page that was overwritten meanwhile.
 #[test]
-fn a_list_whose_reader_stands_still_keeps_no_picture() {
+fn a_range_with_a_stalled_reader_releases_its_picture() {
     for compacts in [false, true] {
         let mut w = world();
         let (mut client, mut other) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
@@ -160,7 +160,7 @@ fn a_lease_is_granted_renewed_and_revoked() {
 
 /// python-etcd3 half-closes its keep-alive stream. etcd answers all pending requests before it ends the call.
 #[test]
-fn who_says_no_more_is_answered_all_the_same() {
+fn a_half_closed_stream_still_receives_responses() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
     let mut out = Vec::new();
@@ -188,7 +188,7 @@ fn who_says_no_more_is_answered_all_the_same() {
 
 /// Clients compare these texts.
 #[test]
-fn refusals_are_etcds() {
+fn error_texts_match_etcd() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
     let kept = message(|out| {

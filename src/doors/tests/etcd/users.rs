@@ -81,7 +81,7 @@ fn a_certificate_names_its_user() {
 
 /// As in etcd, listing leases requires permission to read the keys of all leases.
 #[test]
-fn leases_are_listed_for_who_may_read_their_keys() {
+fn listing_leases_requires_read_permission_on_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
     let mut w = world();
     turn_on(&mut w);
@@ -125,7 +125,7 @@ fn put_as(w: &mut World, client: &mut Client, token: &[u8]) -> (u8, String) {
 }
 
 #[test]
-fn a_signed_token_is_good_until_rights_change_or_it_ends() {
+fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let options = TokenOptions::parse("jwt,sign-method=HS256,priv-key=f").unwrap().unwrap();
     let signs = |secret: &[u8]| Arc::new(Jwt::new(&options, None, Some(secret), || 1_000).unwrap());
     let mut w = planned(Config { jwt: Some(signs(b"secret")), ..Config::default() });

@@ -115,7 +115,7 @@ fn keys_are_written_listed_and_compared() {
 }
 
 #[test]
-fn who_waits_hears_of_what_comes_next() {
+fn a_waiter_receives_the_next_change() {
     let mut w = world();
     let [writer, one, all, past] = [0, 1, 2, 3].map(|slot| w.connect_to(slot, CALLS));
     assert_eq!(ask(&mut w, one, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
@@ -136,7 +136,7 @@ fn who_waits_hears_of_what_comes_next() {
 }
 
 #[test]
-fn a_node_says_how_long_it_has_left() {
+fn a_node_reports_its_remaining_ttl() {
     let mut w = world();
     let conn = w.connect_to(0, CALLS);
     assert!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
@@ -147,7 +147,7 @@ fn a_node_says_how_long_it_has_left() {
 }
 
 #[test]
-fn who_did_not_ask_for_it_has_no_such_api() {
+fn the_v2_api_is_off_by_default() {
     let mut w = planned(Config::default());
     let conn = w.connect_to(0, CALLS);
     assert_eq!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v"), (404, "".into(), "404 page not found".into()));

@@ -19,7 +19,7 @@ fn post(path: &str, body: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_same_keys_answer_as_json() {
+fn the_json_gateway_serves_the_same_keys() {
     let mut w = world();
     let conn = w.connect_to(0, CALLS);
     let put = ask(&mut w, conn, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
@@ -39,7 +39,7 @@ fn the_same_keys_answer_as_json() {
 
 /// The statuses and texts are etcd's.
 #[test]
-fn what_is_not_there_is_told_in_the_words_of_who_would_have_it() {
+fn unknown_paths_and_methods_get_the_responses_of_etcd() {
     let mut w = world();
     let conn = w.connect_to(0, CALLS);
     for (line, status, text) in [
@@ -61,7 +61,7 @@ fn what_is_not_there_is_told_in_the_words_of_who_would_have_it() {
 }
 
 #[test]
-fn a_body_of_doubtful_length_ends_the_connection() {
+fn an_ambiguous_body_length_closes_the_connection() {
     for headers in [
         "content-length: +2",
         "content-length: 2\r\ncontent-length: 2",

@@ -22,7 +22,7 @@ fn say(world: &mut World, conn: ConnId, ask: Ask, request: u64, body: &[u8]) {
 
 /// Regression: the server buffered four megabytes for such a watcher and then disconnected it.
 #[test]
-fn a_watcher_that_does_not_read_is_told_the_rest_when_it_does() {
+fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     const PUTS: u64 = 2_000;
     let mut world = World::new(Bounds::default());
     let (deaf, other) = (client(&mut world, 1), client(&mut world, 2));
@@ -48,7 +48,7 @@ fn a_watcher_that_does_not_read_is_told_the_rest_when_it_does() {
 
 /// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
-fn few_lists_are_made_for_a_client_at_a_time() {
+fn concurrent_lists_per_client_are_limited() {
     let mut world = World::new(Bounds::default());
     let conn = client(&mut world, 1);
     world.frames(conn);

@@ -19,7 +19,7 @@ fn frame(ask: Ask, request: u64, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn no_bytes_break_the_door() {
+fn random_bytes_do_not_crash_the_door() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let mut w = World::new(Bounds { writes: 1 + rng.below(20) as usize, ..Bounds::default() });
@@ -161,7 +161,7 @@ impl Client {
 /// Each client counts the puts to its own key while connections break at random. The key's final version must equal that count.
 /// Each watch must see every revision once, in order.
 #[test]
-fn everything_is_done_once_and_told_once() {
+fn writes_and_events_happen_exactly_once() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
         let mut w = World::new(Bounds { writes: 1 + rng.below(12) as usize, ..Bounds::default() });

@@ -33,7 +33,7 @@ fn ended(w: &World) -> usize {
 
 /// Regression: one client could occupy all of a cluster's sessions for a day.
 #[test]
-fn a_new_session_ends_the_one_that_was_unused_for_longest() {
+fn a_new_session_evicts_the_least_recently_used_one() {
     let mut w = World::new(Bounds::default());
     let (first, other) = (greet(&mut w, 1), greet(&mut w, 2));
     open(&mut w, first, 1);
@@ -58,7 +58,7 @@ fn a_new_session_ends_the_one_that_was_unused_for_longest() {
 }
 
 #[test]
-fn sessions_that_are_being_opened_count() {
+fn pending_sessions_count_towards_the_limit() {
     let mut w = World::new(Bounds::default());
     let conn = greet(&mut w, 1);
     open(&mut w, conn, SESSIONS_MAX + 5);
@@ -69,7 +69,7 @@ fn sessions_that_are_being_opened_count() {
 
 /// No client knows the session's id, so it would otherwise stay unused until it expires.
 #[test]
-fn a_session_whose_client_is_gone_before_it_is_there_is_ended() {
+fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut w = World::new(Bounds::default());
     let conn = greet(&mut w, 1);
     open(&mut w, conn, 3);

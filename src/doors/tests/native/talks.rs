@@ -23,7 +23,7 @@ struct Stage {
 }
 
 #[test]
-fn talks_go_as_written() {
+fn talks_match_their_expected_output() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("native/talks");
     let mut talks: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     talks.sort();

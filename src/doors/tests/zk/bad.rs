@@ -56,7 +56,7 @@ fn list(entries: &[(i32, &[u8], &[u8])]) -> Vec<u8> {
 }
 
 #[test]
-fn a_frame_may_be_as_long_as_the_references() {
+fn the_frame_size_limit_matches_zookeeper() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     let head = 8 + 4 + 2 + 4 + acl::OPEN.len() + 4;
@@ -93,7 +93,7 @@ fn a_session_is_opened_once_and_before_all_else() {
 }
 
 #[test]
-fn timeouts_are_brought_within_bounds() {
+fn timeouts_are_clamped() {
     for (asked, granted) in [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)] {
         let mut bench = bench();
         let conn = bench.connect("10.0.0.7:999".parse().unwrap());
@@ -107,7 +107,7 @@ fn timeouts_are_brought_within_bounds() {
 }
 
 #[test]
-fn reserved_numbers_are_numbers() {
+fn reserved_xids_work_in_ordinary_requests() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     for xid in [-1, -2, -4, -8, 0, i32::MIN, i32::MAX] {
@@ -119,7 +119,7 @@ fn reserved_numbers_are_numbers() {
 }
 
 #[test]
-fn paths_that_cannot_be_are_refused() {
+fn invalid_paths_are_refused() {
     let long = [b"/".to_vec(), vec![b'a'; 1_000_000]].concat();
     let deep = b"/a".repeat(100_000);
     let bad: [&[u8]; 17] = [
@@ -156,7 +156,7 @@ fn paths_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn lists_that_cannot_be_are_refused() {
+fn invalid_acls_are_refused() {
     let bad = [
         list(&[]),
         list(&[(31, b"nosuch", b"x")]),
@@ -201,7 +201,7 @@ fn multis_are_not_nested_and_may_be_long() {
 }
 
 #[test]
-fn a_hundred_thousand_watches_at_once_are_a_hundred_thousand_watches() {
+fn a_hundred_thousand_watches_can_be_set_at_once() {
     let mut record = Vec::new();
     record.put_i64(0);
     let count = 100_000;
@@ -221,7 +221,7 @@ fn a_hundred_thousand_watches_at_once_are_a_hundred_thousand_watches() {
 }
 
 #[test]
-fn a_flood_of_pings_waits_for_its_reader() {
+fn a_flood_of_pings_is_subject_to_backpressure() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     let mut flood = Vec::new();

@@ -14,7 +14,7 @@ fn parse(hex: &str) -> Vec<Option<u8>> {
 }
 
 #[test]
-fn a_captured_conversation_goes_the_same_way_here() {
+fn responses_match_a_captured_zookeeper_conversation() {
     let mut bench = Bench::new(Config::default());
     let conn = bench.connect("127.0.0.1:999".parse().unwrap());
     let mut heard: Vec<u8> = Vec::new();

@@ -20,7 +20,7 @@ fn ephemeral(path: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_session_comes_into_the_log_with_its_first_ephemeral_node() {
+fn a_local_session_is_upgraded_by_its_first_ephemeral_node() {
     let mut bench = bench(Locals::Upgrade);
     let mut client = Client::new(&mut bench);
     assert_eq!(bench.tree.zxid(), 0, "it has cost the log nothing");
@@ -40,7 +40,7 @@ fn a_session_comes_into_the_log_with_its_first_ephemeral_node() {
 }
 
 #[test]
-fn without_the_upgrade_it_makes_none() {
+fn without_upgrades_a_local_session_cannot_create_ephemerals() {
     let mut bench = bench(Locals::On);
     let mut client = Client::new(&mut bench);
     let refused = client.call(&mut bench, op::CREATE, &ephemeral("/e"));
@@ -50,7 +50,7 @@ fn without_the_upgrade_it_makes_none() {
 }
 
 #[test]
-fn its_client_may_come_back_to_the_same_server() {
+fn a_local_session_can_be_resumed_on_the_same_server() {
     let mut bench = bench(Locals::On);
     let client = Client::new(&mut bench);
     let password = wire::password(client.session);

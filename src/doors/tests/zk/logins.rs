@@ -56,7 +56,7 @@ fn login(client: &mut Client, bench: &mut Bench, with: impl FnOnce(&str) -> Stri
 }
 
 #[test]
-fn who_knows_the_password_is_let_in() {
+fn a_login_needs_the_right_password() {
     let mut bench = bench(Config::default());
     for (user, password, authzid) in [("chris", "secret", None), ("jürgen", "paß", Some("jürgen"))] {
         let mut client = Client::new(&mut bench);
@@ -83,7 +83,7 @@ fn who_knows_the_password_is_let_in() {
 }
 
 #[test]
-fn a_list_may_name_him() {
+fn an_acl_can_name_a_sasl_user() {
     let mut bench = bench(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
     let mut chris = Client::new(&mut bench);
     login(&mut chris, &mut bench, |nonce| response("chris", "secret", nonce, None));
@@ -104,7 +104,7 @@ fn a_list_may_name_him() {
 }
 
 #[test]
-fn nobody_is_served_before_he_has_shown_what_is_demanded() {
+fn requests_are_refused_until_the_required_authentication() {
     let mut bench = bench(Config { demanded: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
     for (code, record) in [(op::PING, vec![]), (op::EXISTS, read("/", false)), (99, vec![])] {
         let mut client = Client::new(&mut bench);

@@ -5,7 +5,7 @@ use quorate_realms::tree::ops::op;
 use super::talks::{Client, bench, create, frames, read};
 
 #[test]
-fn what_a_client_is_told_waits_behind_its_long_read() {
+fn replies_and_events_wait_behind_a_long_read() {
     let mut bench = bench();
     let (mut one, mut two) = (Client::new(&mut bench), Client::new(&mut bench));
     for path in ["/x", "/x/a", "/x/b"] {
@@ -34,7 +34,7 @@ fn what_a_client_is_told_waits_behind_its_long_read() {
 }
 
 #[test]
-fn a_client_that_goes_takes_its_long_reads_along() {
+fn a_disconnect_cancels_long_reads() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     client.call(&mut bench, op::CREATE, &create("/x"));
@@ -50,7 +50,7 @@ fn a_client_that_goes_takes_its_long_reads_along() {
 
 /// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
-fn few_lists_are_asked_for_at_a_time() {
+fn concurrent_lists_are_limited() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     for _ in 0..100 {

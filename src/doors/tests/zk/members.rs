@@ -44,7 +44,7 @@ fn joins() -> Vec<u8> {
 }
 
 #[test]
-fn the_reply_is_the_configuration_that_shows_it() {
+fn the_reply_contains_the_updated_configuration() {
     let mut bench = bench();
     let mut client = boss(&mut bench);
     let xid = client.send(&mut bench, op::RECONFIG, &joins());
@@ -63,7 +63,7 @@ fn the_reply_is_the_configuration_that_shows_it() {
 }
 
 #[test]
-fn who_waits_in_vain_is_told_so() {
+fn a_change_that_does_not_complete_returns_an_error() {
     let mut bench = bench();
     let mut client = boss(&mut bench);
     client.send(&mut bench, op::RECONFIG, &joins());
@@ -79,7 +79,7 @@ fn who_waits_in_vain_is_told_so() {
 }
 
 #[test]
-fn the_configuration_is_not_anybodys_to_change() {
+fn changing_the_configuration_requires_permission() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     assert_eq!(client.call(&mut bench, op::RECONFIG, &joins()).err, code::NO_AUTH);

@@ -197,7 +197,7 @@ fn holds(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[test]
-fn nobody_learns_of_a_node_that_is_not_his_and_each_refusal_is_written_down() {
+fn protected_nodes_stay_hidden_and_each_refusal_is_audited() {
     let hash = auth::digest(PASSWORDS[0]);
     for &(code, name) in op::ALL {
         for who in &EVERYBODY {
@@ -243,7 +243,7 @@ fn nobody_learns_of_a_node_that_is_not_his_and_each_refusal_is_written_down() {
 
 /// Restored watches report missed changes only for znodes that the client may read.
 #[test]
-fn watches_that_are_set_anew_tell_nothing_of_hidden_nodes() {
+fn restored_watches_do_not_reveal_hidden_nodes() {
     let heard = |who: &Somebody| who.tries(op::SET_WATCHES, &watches(3)).len();
     assert_eq!(heard(&EVERYBODY[0]), 1);
     assert!(heard(&EVERYBODY[4]) > 3);

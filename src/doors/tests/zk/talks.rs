@@ -155,7 +155,7 @@ fn events(heard: &[Frame]) -> Vec<(i64, i32, String)> {
 }
 
 #[test]
-fn replies_leave_in_the_order_of_requests_whatever_they_wait_for() {
+fn replies_are_always_sent_in_request_order() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     client.send(&mut bench, op::CREATE, &create("/a"));
@@ -184,7 +184,7 @@ fn replies_leave_in_the_order_of_requests_whatever_they_wait_for() {
 
 /// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
 #[test]
-fn reads_between_writes_go_out_with_them() {
+fn reads_between_writes_are_submitted_with_the_writes() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     client.call(&mut bench, op::CREATE, &create("/x"));
@@ -276,7 +276,7 @@ fn events_go_only_to_those_who_may_read() {
 }
 
 #[test]
-fn a_session_moves_with_its_password_and_its_old_connection_goes() {
+fn resuming_a_session_with_its_password_closes_the_old_connection() {
     let mut bench = bench();
     let mut old = Client::new(&mut bench);
     old.call(&mut bench, op::CREATE, &create("/a"));
@@ -316,7 +316,7 @@ fn a_session_moves_with_its_password_and_its_old_connection_goes() {
 }
 
 #[test]
-fn a_state_that_jumped_ends_every_connection() {
+fn installing_a_snapshot_closes_all_connections() {
     let mut bench = bench();
     let (one, two) = (Client::new(&mut bench), Client::new(&mut bench));
     bench.jump();
@@ -353,7 +353,7 @@ fn an_address_is_counted_over_all_lanes() {
 }
 
 #[test]
-fn a_connection_is_listed_with_what_it_did() {
+fn a_connection_is_listed_with_its_statistics() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     client.call(&mut bench, op::GET_CHILDREN, &read("/", false));
@@ -368,7 +368,7 @@ fn a_connection_is_listed_with_what_it_did() {
 }
 
 #[test]
-fn goodbye_is_answered_and_expiry_is_not() {
+fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
     let mut bench = bench();
     let (mut one, two) = (Client::new(&mut bench), Client::new(&mut bench));
     one.send(&mut bench, op::CLOSE_SESSION, &[]);
@@ -386,7 +386,7 @@ fn goodbye_is_answered_and_expiry_is_not() {
 /// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral
 /// znode as missing.
 #[test]
-fn a_read_in_front_of_a_goodbye_is_answered_before_it_or_never() {
+fn a_read_before_a_close_request_is_answered_first_or_never() {
     for runs_out in [false, true] {
         let mut bench = bench();
         let mut client = Client::new(&mut bench);
@@ -411,7 +411,7 @@ fn a_read_in_front_of_a_goodbye_is_answered_before_it_or_never() {
 
 /// Regression: the pending requests of a closed connection were counted as outstanding forever.
 #[test]
-fn requests_of_a_connection_that_ended_are_outstanding_no_more() {
+fn requests_of_a_closed_connection_are_no_longer_outstanding() {
     let mut bench = bench();
     let mut client = Client::new(&mut bench);
     for _ in 0..3 {
@@ -454,7 +454,7 @@ fn a_client_catches_up_with_its_watches() {
 }
 
 #[test]
-fn bad_input_gets_the_answer_that_it_is_due() {
+fn bad_input_gets_the_expected_response() {
     let ask = |code: i32, record: &[u8]| {
         let mut bench = bench();
         let mut client = Client::new(&mut bench);
@@ -486,7 +486,7 @@ fn bad_input_gets_the_answer_that_it_is_due() {
 }
 
 #[test]
-fn nothing_but_a_handshake_or_a_word_opens_a_connection() {
+fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
     for bytes in [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"] {
         let mut bench = bench();
         let conn = bench.connect("10.0.0.7:999".parse().unwrap());
@@ -497,7 +497,7 @@ fn nothing_but_a_handshake_or_a_word_opens_a_connection() {
 }
 
 #[test]
-fn words_are_answered_if_they_are_allowed() {
+fn four_letter_words_are_answered_if_allowed() {
     let say = |words: &str, word: &str, serving: bool| {
         let mut bench = Bench::new(Config { words: vec![words.into()], ..Config::default() });
         let conn = bench.connect("10.0.0.7:999".parse().unwrap());
@@ -525,7 +525,7 @@ fn words_are_answered_if_they_are_allowed() {
 }
 
 #[test]
-fn without_a_leader_nobody_is_served_and_the_silent_are_cut() {
+fn clients_are_refused_without_a_leader_and_silent_clients_are_disconnected() {
     let mut bench = bench();
     let client = Client::new(&mut bench);
     bench.set_now(Nanos::from_millis(9_999));

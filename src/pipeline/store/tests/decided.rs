@@ -4,7 +4,7 @@ use super::*;
 
 /// A member that was killed once did not know what had been decided since the last election, and showed clients an empty state.
 #[test]
-fn a_start_knows_what_was_decided_before() {
+fn the_commit_index_survives_a_restart() {
     let params = Params::tiny();
     let mut rig = Rig::new(new_disk(3, &params), &params);
     (0..3).for_each(|_| drop(rig.append(1, 100)));

@@ -40,7 +40,7 @@ fn what_waits_for_a_slow_disk_is_written_together() {
 
 /// A loop that wakes for the first of a batch's two writes goes to sleep again without a turn.
 #[test]
-fn half_a_batch_is_no_news() {
+fn a_partly_written_batch_does_not_wake_the_store() {
     let params = Params { segments: 3, ..Params::tiny() };
     let mut rig = Rig::new(new_disk(3, &params), &params);
     rig.append(1, 100);

@@ -69,7 +69,7 @@ fn a_log_is_read_once_forwards_or_backwards() {
 /// Found by killing nodes with gigabytes of log in large batches: a start read all slots of each segment, though only one in
 /// twenty was in use.
 #[test]
-fn a_start_reads_the_frames_that_there_are() {
+fn startup_reads_only_existing_frames() {
     let params = Params {
         segment_bytes: 2600 * PAGE as u64,
         header_slots: 2050,
@@ -93,7 +93,7 @@ fn a_start_reads_the_frames_that_there_are() {
 /// More adjacent frames are lost than the gap at which a start stops reading: the next segment names the batches after the gap,
 /// and the newest segment is read completely.
 #[test]
-fn a_long_gap_between_frames_ends_no_log() {
+fn a_long_gap_between_frames_does_not_end_the_log() {
     let params =
         Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
     let mut rig = Rig::new(new_disk(3, &params), &params);
@@ -285,7 +285,7 @@ impl World {
 
 /// Power fails at random moments, again and again, and a copy of an acknowledged batch is damaged: it is never reported absent.
 #[test]
-fn what_was_acknowledged_outlives_power_loss() {
+fn acknowledged_batches_survive_power_loss() {
     let seen = power_loss(0..400);
     let Seen { cuts, torn, wraps, repairs } = seen;
     assert!(cuts > 50 && torn > 50 && wraps > 20 && repairs > 50, "the test tests: {seen:?}");
@@ -371,7 +371,7 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
 /// A batch that was cut is still intact after the one that replaced it: only chain and era show that it is no longer in the
 /// log.
 #[test]
-fn what_was_cut_stays_cut() {
+fn truncated_batches_do_not_reappear() {
     leave_a_cut_batch_behind();
 }
 
@@ -394,7 +394,7 @@ fn leave_a_cut_batch_behind() {
 
 /// A directory that is foreign or unreadable is refused with a specific error, and not a byte of it is changed.
 #[test]
-fn bad_directories_are_named_and_left_alone() {
+fn bad_directories_are_reported_and_left_unchanged() {
     let params = Params::tiny();
     let (disk, _) = at_rest(3, &params, 5, 300);
     let refuse = |disk: &TestDisk, expect: Expect| {

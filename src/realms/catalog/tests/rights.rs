@@ -76,7 +76,7 @@ fn every_operation_needs_its_right_and_no_other() {
 }
 
 #[test]
-fn what_may_not_be_read_is_left_out() {
+fn unreadable_records_are_omitted() {
     let mut world = World::new();
     world.write(&[key(Verb::Set, "a/1", "open"), key(Verb::Set, "b/1", "hidden")]);
     let by = grant(&mut world, 1, &[rule(On::Key, "a", Word::Read)]);
@@ -85,7 +85,7 @@ fn what_may_not_be_read_is_left_out() {
 }
 
 #[test]
-fn a_right_lasts_as_long_as_what_it_comes_from() {
+fn a_right_ends_with_its_source() {
     let mut world = World::new();
     let by = grant(&mut world, 1, &[rule(On::Key, "", Word::Write)]);
     let set = [key(Verb::Set, "a", "1")];
@@ -98,7 +98,7 @@ fn a_right_lasts_as_long_as_what_it_comes_from() {
 }
 
 #[test]
-fn a_token_ends_when_its_time_is_over() {
+fn a_token_expires() {
     let mut world = World::new();
     let token = |name, seconds| Grant { name, span: seconds * SECOND, ..Grant::default() };
     let make = |id, token| Op::Grant(Verb::Cas, Kind::Token, [id; 16], token);
@@ -117,7 +117,7 @@ fn a_token_ends_when_its_time_is_over() {
 }
 
 #[test]
-fn there_is_one_first_token_until_its_index_is_named() {
+fn bootstrap_can_be_repeated_only_with_the_reset_index() {
     let mut world = World::new();
     let first = |last, id| {
         Op::Bootstrap(last, [id; 16], Grant { name: ["a", "b"][usize::from(id)], ..Grant::default() })

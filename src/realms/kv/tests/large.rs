@@ -41,7 +41,7 @@ fn all(flags: u16) -> Range {
 }
 
 #[test]
-fn long_ranges_come_in_pages_either_way() {
+fn long_ranges_are_paginated_in_both_directions() {
     let kv = filled(3_500);
     let (up, count, turns) = pages(&kv, all(0));
     assert_eq!((up.len(), count, turns), (3_500, 3_500, 4));
@@ -54,7 +54,7 @@ fn long_ranges_come_in_pages_either_way() {
 
 /// Each page of a list went through all keys that followed, for their number.
 #[test]
-fn a_page_says_how_many_there_are_without_a_walk() {
+fn a_page_reports_the_total_count_without_a_scan() {
     let mut kv = filled(20_000);
     let before = kv.revision();
     for n in (0..3_000).step_by(3) {
@@ -113,7 +113,7 @@ fn a_key_with_a_long_past_does_not_hide_its_neighbours() {
 }
 
 #[test]
-fn a_long_deletion_takes_turns_and_shows_only_when_it_is_through() {
+fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     let mut kv = filled(2_600);
     history(&kv, 0);
     let op = Op::Delete(Delete { key: key(100), end: key(2_500), flags: flag::BEFORE });
@@ -187,7 +187,7 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
 }
 
 #[test]
-fn history_is_told_in_slices_without_gap_or_repetition() {
+fn history_is_returned_in_slices_without_gaps_or_duplicates() {
     let mut kv = filled(1_700);
     apply(&mut kv, &Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }));
     apply(&mut kv, &put("last", ""));
@@ -252,7 +252,7 @@ fn a_watch_that_comes_between_two_turns_is_sent_to_history() {
 }
 
 #[test]
-fn a_group_too_long_to_be_told_says_so() {
+fn an_oversized_event_group_is_flagged() {
     let mut kv = Kv::new();
     history(&kv, 0);
     let ops = (0..900).map(|n| put([vec![b'x'; 2_000], key(n)].concat(), "")).collect();

@@ -24,7 +24,7 @@ fn delete(key: &str) -> Delete {
 
 /// Another replica, which was loaded from a snapshot half-way, refuses the same write.
 #[test]
-fn who_would_exceed_the_quota_raises_the_alarm() {
+fn a_write_over_the_quota_raises_the_alarm() {
     let allowance = Allowance { quota: 20_000, member: 77, keep: Keep::All };
     let (mut kv, mut twin) = (Kv::new(), Kv::new());
     for kv in [&mut kv, &mut twin] {
@@ -71,7 +71,7 @@ fn who_would_exceed_the_quota_raises_the_alarm() {
 }
 
 #[test]
-fn nothing_changes_in_corrupt_data() {
+fn the_corruption_alarm_blocks_writes() {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
     apply(&mut kv, &Op::Put(Put { key: b"k".into(), lease: 7, ..Put::default() }));

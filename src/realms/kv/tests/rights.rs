@@ -47,7 +47,7 @@ fn ask_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
 
 /// 128 puts on a lease of 30,000 keys had looked at 3,840,000 of them, in one turn.
 #[test]
-fn a_transaction_looks_at_its_lease_once_and_not_at_each_key() {
+fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let keys = numbered(30_000);
     let kv = kv_with([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &keys);
     let payload = puts(keys.into_iter().take(TXN_MAX)).encode();
@@ -59,7 +59,7 @@ fn a_transaction_looks_at_its_lease_once_and_not_at_each_key() {
 }
 
 #[test]
-fn a_lease_under_many_permissions_is_looked_at_in_several_turns() {
+fn a_lease_check_with_many_permissions_takes_several_turns() {
     let keys = numbered(5 * VISITS);
     let mut kv = kv_with(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
     let (first, last) = (&keys[0], keys.last().unwrap());
@@ -91,7 +91,7 @@ fn a_lease_under_many_permissions_is_looked_at_in_several_turns() {
 
 /// Replicas of 0.2.0 look at each key.
 #[test]
-fn the_answer_is_that_of_a_look_at_each_key() {
+fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);
     let mut allowed = 0;
     let mut draw = |most: u64| vec![b'a' + rng.below(most) as u8; 1 + rng.below(2) as usize];

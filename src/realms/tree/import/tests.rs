@@ -16,7 +16,7 @@ fn node<'a>(state: &'a State, path: &str) -> &'a Node {
 }
 
 #[test]
-fn applied_twice_is_applied_once() {
+fn replay_is_idempotent() {
     let run = |state: &mut State| {
         let all = [
             entry(1, 7, Txn::Open { timeout_ms: 4000 }),
@@ -46,7 +46,7 @@ fn applied_twice_is_applied_once() {
 }
 
 #[test]
-fn a_session_takes_its_ephemerals_along() {
+fn closing_a_session_deletes_its_ephemerals() {
     let mut state = State::empty();
     for entry in [
         entry(1, 7, Txn::Open { timeout_ms: 4000 }),
@@ -67,7 +67,7 @@ fn a_session_takes_its_ephemerals_along() {
 }
 
 #[test]
-fn owners_say_what_a_node_lives_by() {
+fn the_owner_field_determines_the_node_kind() {
     let kind = |owner| Node { owner, ..Node::default() }.kind();
     assert_eq!(kind(0), Kind::Plain);
     assert_eq!(kind(i64::MIN), Kind::Container);
@@ -76,7 +76,7 @@ fn owners_say_what_a_node_lives_by() {
 }
 
 #[test]
-fn sums_are_the_references() {
+fn checksums_match_zookeeper() {
     assert_eq!(adler32(b"Wikipedia"), 0x11e6_0398);
     let mut crc = Crc32::default();
     crc.update(b"123456789");

@@ -76,7 +76,7 @@ fn random_command(world: &mut World, rng: &mut Rng) {
 }
 
 #[test]
-fn the_same_commands_give_the_same_state_and_a_load_goes_on_alike() {
+fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
     for seed in 0..20 {
         let mut worlds = [World::new(), World::new()];
         let mut rngs = [Rng::new(seed), Rng::new(seed)];

@@ -17,7 +17,7 @@ fn planned_with(flags: &[&str], more: config::Args) -> Result<Plan, String> {
 }
 
 #[test]
-fn without_flags_it_is_one_node_on_loopback() {
+fn the_default_is_one_node_on_loopback() {
     let plan = planned(&[]).unwrap();
     let config = &plan.config;
     assert_eq!((config.node, config.data.to_str()), (NodeId(1), Some("default.etcd")));
@@ -30,7 +30,7 @@ fn without_flags_it_is_one_node_on_loopback() {
 }
 
 #[test]
-fn every_founder_comes_to_the_same_cluster() {
+fn all_founders_derive_the_same_cluster() {
     let all =
         ["b=http://b.example:2380,a=http://10.0.0.1:2380", "a=http://10.0.0.1:2380,b=http://b.example:2380"];
     let of = |name: &str, url: &str, cluster: &str| {
@@ -50,7 +50,7 @@ fn every_founder_comes_to_the_same_cluster() {
 }
 
 #[test]
-fn each_url_says_whether_its_port_is_in_the_clear() {
+fn each_url_determines_whether_its_port_uses_tls() {
     let flags = [
         "--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2",
         "--advertise-client-urls=https://127.0.0.1:1,https://a.example:1",
@@ -67,7 +67,7 @@ fn each_url_says_whether_its_port_is_in_the_clear() {
 }
 
 #[test]
-fn keys_of_ours_come_by_a_file_of_their_own() {
+fn quorate_settings_come_from_a_separate_file() {
     let more =
         config::Args::from_toml("admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\npatience-ms = 700").unwrap();
     let config = planned_with(&["--election-timeout=2000"], more).unwrap().config;
@@ -77,7 +77,7 @@ fn keys_of_ours_come_by_a_file_of_their_own() {
 }
 
 #[test]
-fn what_cannot_be_or_is_unsafe_is_refused_by_name() {
+fn invalid_or_unsafe_settings_are_refused_by_name() {
     for (flags, words) in [
         (&["--listen-client-urls=http://127.0.0.1:1"][..], "--advertise-client-urls is required"),
         (&["--initial-cluster=a=http://a:1"], "couldn't find local name \"default\""),
@@ -113,7 +113,7 @@ fn what_cannot_be_or_is_unsafe_is_refused_by_name() {
 }
 
 #[test]
-fn certificates_are_narrowed_or_made() {
+fn certificates_are_restricted_by_name_or_generated() {
     let tls =
         ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a", "--peer-crl-file=l"];
@@ -132,7 +132,7 @@ fn certificates_are_narrowed_or_made() {
 }
 
 #[test]
-fn keys_are_bounded_as_etcds() {
+fn key_limits_match_etcd() {
     let of = |flags: &[&str]| planned(flags).map(|plan| plan.config.doors.etcd.allowance.unwrap());
     let usual = Allowance { quota: 2 << 30, keep: Keep::All, member: 0 };
     assert_eq!(of(&[]), Ok(usual));

@@ -87,7 +87,7 @@ fn show(tree: &Tree, path: &str, lines: &mut Vec<String>) {
 }
 
 #[test]
-fn a_killed_servers_files_are_its_tree() {
+fn the_tree_is_recovered_from_the_files_of_a_killed_server() {
     let (state, warnings) = imported(&captured()).unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!((state.zxid, state.sessions.len(), state.applied), (0x21, 1, 0x21 - 0xf));
@@ -99,7 +99,7 @@ fn a_killed_servers_files_are_its_tree() {
 }
 
 #[test]
-fn an_older_snapshot_and_the_log_behind_it_come_to_the_same() {
+fn an_older_snapshot_plus_its_log_gives_the_same_tree() {
     let (newest, _) = imported(&captured()).unwrap();
     for kept in [2, 1] {
         let dir = copy();
@@ -126,7 +126,7 @@ fn sessions_stay_or_go_with_their_ephemerals() {
 }
 
 #[test]
-fn what_is_exported_is_read_as_it_was() {
+fn an_export_round_trips() {
     let (state, _) = imported(&captured()).unwrap();
     let (mut nodes, sessions, zxid) = (state.nodes.clone(), state.sessions.clone(), state.zxid);
     let mut bytes = Vec::new();
@@ -141,7 +141,7 @@ fn what_is_exported_is_read_as_it_was() {
 }
 
 #[test]
-fn what_is_damaged_is_refused_by_file_and_offset() {
+fn damaged_input_is_refused_with_file_and_offset() {
     let broken = |file: &str, change: &dyn Fn(&mut Vec<u8>)| {
         let dir = copy();
         let path = dir.path().join("version-2").join(file);
@@ -192,7 +192,7 @@ fn what_is_damaged_is_refused_by_file_and_offset() {
 }
 
 #[test]
-fn no_bytes_make_the_decoders_panic() {
+fn random_bytes_do_not_crash_the_decoders() {
     let mut rng = quorate_base::Rng::new(7);
     for file in ["snapshot.f", "log.11", "log.1"] {
         let whole = std::fs::read(captured().join("version-2").join(file)).unwrap();

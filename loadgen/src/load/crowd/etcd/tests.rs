@@ -22,7 +22,7 @@ fn trailers(stream: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_guard_that_does_not_hold_tells_the_revision_there_is() {
+fn a_failed_guard_returns_the_current_revision() {
     let mut etcd = Etcd::new(&Settings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     etcd.hello(&mut out);
@@ -83,7 +83,7 @@ fn locks_leases_and_watches_are_told_apart_by_their_streams() {
 }
 
 #[test]
-fn a_followed_key_is_told_of_by_its_number_and_revision() {
+fn a_watch_event_reports_the_key_number_and_revision() {
     let mut etcd = Etcd::new(&Settings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
     let (mut out, mut events) = (Vec::new(), Vec::new());
     etcd.hello(&mut out);

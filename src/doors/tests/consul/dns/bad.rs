@@ -41,7 +41,7 @@ fn a_message_without_a_whole_header_gets_no_answer() {
 }
 
 #[test]
-fn there_is_one_question_and_it_is_whole() {
+fn a_query_needs_exactly_one_complete_question() {
     is_refused(&message([0, 0, 0, 0], &[]), Rcode::FORMERR);
     is_refused(&message([2, 0, 0, 0], &[NAME, A_IN, NAME, A_IN]), Rcode::FORMERR);
     let whole = message([1, 0, 0, 0], &[NAME, A_IN]);
@@ -49,7 +49,7 @@ fn there_is_one_question_and_it_is_whole() {
 }
 
 #[test]
-fn names_end_and_have_their_bounds() {
+fn names_must_terminate_within_their_limits() {
     let of = |name: &[u8]| message([1, 0, 0, 0], &[name, A_IN]);
     let label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
     is_refused(&of(&[0xc0, 12]), Rcode::FORMERR); // A pointer to itself.
@@ -75,7 +75,7 @@ fn a_query_has_at_most_one_valid_edns_record() {
 
 /// The echoed EDNS record stays short, however many options the query has.
 #[test]
-fn an_asker_s_network_is_told_once() {
+fn the_client_subnet_option_is_echoed_once() {
     let subnet = [0, 8, 0, 7, 0, 1, 24, 9, 10, 0, 1];
     let with = |options: &[u8]| {
         let length = (options.len() as u16).to_be_bytes();
@@ -90,7 +90,7 @@ fn an_asker_s_network_is_told_once() {
 }
 
 #[test]
-fn zones_are_not_handed_out_and_nothing_is_changed() {
+fn zone_transfers_and_updates_are_refused() {
     for (rtype, asked) in [
         (Rtype::AXFR, Lookup::Refused(Rcode::NOTIMP)),
         (Rtype::IXFR, Lookup::Refused(Rcode::NOTIMP)),
@@ -124,7 +124,7 @@ fn responses_respect_all_size_limits() {
 }
 
 #[test]
-fn any_bytes_are_read_without_harm() {
+fn random_bytes_do_not_crash_the_parser() {
     let mut chance = quorate_base::Rng::new(1);
     let whole = message([1, 0, 0, 1], &[NAME, A_IN, OPT]);
     for _ in 0..20_000 {

@@ -176,7 +176,7 @@ fn cached_lookups_reflect_changes_soon() {
 }
 
 #[test]
-fn connections_have_their_answers_in_order_and_end_when_they_are_silent() {
+fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
     let mut world = world();
     register(&mut world);
     let conn = world.connect_to(3, LISTENER);
@@ -207,7 +207,7 @@ fn connections_have_their_answers_in_order_and_end_when_they_are_silent() {
 }
 
 #[test]
-fn other_names_are_asked_for_elsewhere_in_number_and_time_bounded() {
+fn recursive_lookups_are_limited_in_number_and_time() {
     let mut world = world();
     let foreign = bytes("example.com", Rtype::A);
     let back = Listener::to_ask(LISTENER.door, "192.0.2.1".parse().unwrap());
@@ -247,7 +247,7 @@ fn other_names_are_asked_for_elsewhere_in_number_and_time_bounded() {
 }
 
 #[test]
-fn a_service_at_a_host_elsewhere_is_told_with_its_addresses() {
+fn an_external_service_host_is_resolved_to_its_addresses() {
     let mut world = world();
     let conn = world.connect_to(1, consul::LISTENER);
     let body = r#"{"Node":"db","Address":"db.example.com","Service":{"Service":"web","Port":5432}}"#;
@@ -276,7 +276,7 @@ fn a_service_at_a_host_elsewhere_is_told_with_its_addresses() {
 }
 
 #[test]
-fn a_network_that_asks_too_much_is_told_to_come_by_tcp() {
+fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     let mut world = world();
     let all = vec![(client(1), bytes("x.service.consul", Rtype::A)); RATE + 10];
     let got = send(&mut world, LISTENER, &all);

@@ -69,7 +69,7 @@ fn found(all: &[Instance], ttl: u32) -> Found<'_> {
 }
 
 #[test]
-fn names_say_what_is_asked() {
+fn query_names_are_parsed_into_lookups() {
     let service =
         |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
     for (name, asked) in [
@@ -168,7 +168,7 @@ fn answers_are_those_of_consul() {
 }
 
 #[test]
-fn an_answer_is_as_long_as_its_asker_takes() {
+fn an_answer_fits_the_size_limit_of_the_client() {
     let all = (1..=200).map(|n| instance(host(&format!("b{n}"), &format!("10.8.0.{n}")), ""));
     let all: Vec<Instance> = all.collect();
     let many = found(&all, 0);

@@ -31,7 +31,7 @@ pub(super) fn flip_every_byte() {
 }
 
 #[test]
-fn alone_a_flipped_byte_loses_nothing_silently() {
+fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
     flip_every_byte_alone();
 }
 
