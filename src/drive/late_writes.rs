@@ -128,7 +128,7 @@ mod tests {
         dir.create(Name::Segment(0), PIECES * PIECE as u64).unwrap();
         drop(dir);
         let path = at.path().join("segment-00000");
-        let name = "drive::late_writes::tests::requests_of_a_killed_process_keep_its_files_locked";
+        let name = "late_writes::tests::requests_of_a_killed_process_keep_its_files_locked";
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         let ended = child.args(["--exact", name]).env(CHILD, &path).output().unwrap().status;
         assert_eq!(ended.signal(), Some(libc::SIGKILL));
