@@ -27,7 +27,7 @@ data:
     may-operate = ["anybody"]
     may-read-all = ["anybody"]
 ---
-# The members' names. They need them before they are ready: a new cluster starts when all three have met.
+# DNS names for the members, which must resolve before the pods are ready: a new cluster starts when all three have met.
 apiVersion: v1
 kind: Service
 metadata:
@@ -40,7 +40,7 @@ spec:
   ports:
     - { name: peer, port: 7400 }
 ---
-# What clients connect to.
+# The service for clients.
 apiVersion: v1
 kind: Service
 metadata:

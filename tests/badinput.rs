@@ -116,7 +116,7 @@ fn a_foreign_or_invalid_directory_is_refused_and_left_unchanged() {
     refused(&dir, &[], &["segment-00001 is missing", "replace this member"]);
 }
 
-/// Needs the right to mount, and is skipped without.
+/// Skipped if this user may not mount file systems.
 #[test]
 fn a_read_only_file_system_is_refused_by_name() {
     let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();

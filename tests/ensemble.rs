@@ -94,7 +94,7 @@ impl Server {
         within(PATIENCE, || Keeper::connect(self.clients)).expect("a server that takes clients")
     }
 
-    /// Returns the data at this path, once it is as wanted.
+    /// Waits until the data at this path meets the condition, and returns it.
     fn await_data(&self, path: &str, is_it: impl Fn(&str) -> bool) -> String {
         let mut seen = None;
         within(PATIENCE, || {
@@ -197,5 +197,9 @@ fn reconfig_adds_and_removes_members() {
     record.put_nullable(None);
     record.put_i64(-1);
     let refused = servers[3].connect().call(RECONFIG, &record);
-    assert_eq!(refused.map(|(error, _)| error), Some(-102), "the configuration is anybody's to read only");
+    assert_eq!(
+        refused.map(|(error, _)| error),
+        Some(-102),
+        "the configuration is read-only for ordinary clients"
+    );
 }

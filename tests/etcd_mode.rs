@@ -159,7 +159,7 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     assert_eq!(file.metadata().unwrap().len() % 512, 32, "a data file, and its checksum");
 }
 
-/// Goal: it runs in a container whose runtime forbids io_uring, as all do by default, and loses no data there.
+/// Goal: the server runs in a container whose runtime forbids io_uring, as all do by default, and loses no data there.
 #[test]
 fn a_container_needs_no_custom_seccomp_profile() {
     let (dir, peers, clients) = (scratch(), free_port(), free_port());
@@ -176,7 +176,7 @@ fn a_container_needs_no_custom_seccomp_profile() {
     assert_eq!(found["kvs"][0]["value"], "Yg==", "{found}");
 }
 
-/// Goal: Debian's unit starts it under the name `etcd`, with environment variables, and waits until it serves.
+/// Goal: Debian's unit starts the server under the name `etcd`, with environment variables, and waits until it serves.
 #[test]
 fn systemd_is_notified_when_the_node_serves() {
     let dir = scratch();
@@ -198,7 +198,7 @@ fn systemd_is_notified_when_the_node_serves() {
     let mut said = [0; 64];
     let length = socket.recv(&mut said).expect("it says that it is ready");
     assert_eq!(&said[..length], b"READY=1");
-    put(clients, None).expect("who is ready takes writes");
+    put(clients, None).expect("a ready node accepts writes");
     assert_eq!(members(clients).unwrap(), [("host".to_owned(), format!("http://{peers}"))]);
 }
 
@@ -257,7 +257,7 @@ fn members_found_a_cluster_and_others_join_it() {
     // A removed member ends by itself.
     let list = call(all[0].2, None, "/v3/cluster/member/list", json!({})).expect("the members");
     let found = list["members"].as_array().unwrap().iter().find(|member| member["name"] == "d");
-    let removal = json!({ "ID": found.expect("it has told its name")["ID"] });
+    let removal = json!({ "ID": found.expect("the member has published its name")["ID"] });
     call(all[0].2, None, "/v3/cluster/member/remove", removal).expect("a member less");
     let mut removed = nodes.pop().unwrap();
     assert!(until("its end", || removed.0.try_wait().unwrap()).success());
@@ -289,7 +289,7 @@ fn peers_show_certificates_of_their_hosts() {
     };
     let (_first, stranger) = (run("a", &own), run("b", &other));
     std::thread::sleep(Duration::from_secs(3));
-    assert!(put(all[0].2, None).is_none(), "somebody else's host passed for a member");
+    assert!(put(all[0].2, None).is_none(), "a certificate for another host was accepted");
     drop(stranger);
     let _second = run("b", &own);
     until("a write by each", || all.iter().try_for_each(|(_, _, clients)| put(*clients, None).map(drop)));

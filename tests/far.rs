@@ -86,7 +86,7 @@ fn serve(args: &[String], dir: &Path) -> Child {
 /// When each write was due, since the load began, and its latency in microseconds.
 type Took = Vec<(Duration, u64)>;
 
-/// Writes values of 100 bytes at a steady rate, whatever their latency is.
+/// Writes values of 100 bytes at a steady rate, regardless of their latency.
 fn load(servers: Vec<String>, keys: u64, rate: u64, over: &AtomicBool, all: &Mutex<Took>) {
     let begun = Instant::now();
     std::thread::scope(|scope| {

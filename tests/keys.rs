@@ -83,7 +83,7 @@ fn a_lock_has_one_holder() {
     let cluster = Cluster::start("lock");
     let shell = Shell(cluster.dir.join("cluster.json"));
     let marks = cluster.dir.join("marks");
-    // A holder that finds another one's mark fails.
+    // A lock holder fails if it finds another holder's marker.
     let work = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marks.display());
     let all: Vec<Child> = (0..4).map(|_| shell.start(&format!("lock job -- {work}"), "")).collect();
     for one in all {

@@ -52,7 +52,7 @@ impl Server {
         Client::connect(Config::new([self.native.clone()])).unwrap()
     }
 
-    /// Stops it regularly, so that nothing more is written until the next start.
+    /// Stops the node cleanly, so that nothing more is written until the next start.
     fn stop(mut self) {
         support::cluster::signal(self.child.id() as i32, libc::SIGTERM);
         assert!(self.child.wait().unwrap().success());

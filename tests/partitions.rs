@@ -17,10 +17,10 @@ use support::crowd::{Crowd, audit};
 use support::lan::Lan;
 use support::{setting, within};
 
-/// Patience with a silent leader is drawn from 0.9 to 1.8 s; the rest is for elections on a slow and busy machine.
+/// The election timeout is drawn from 0.9 to 1.8 s; the rest is for elections on a slow and busy machine.
 const RESUMES: Duration = Duration::from_secs(120);
 
-/// How long a cut-off leader may still serve: it steps down when no quorum has answered for its patience.
+/// How long a cut-off leader may still serve: it steps down when no quorum has responded within the election timeout.
 const DEPOSED: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +102,7 @@ fn one_round(lan: &Lan, cut: Cut, crowd: &Crowd, mark: &str) {
     }
     crowd.time_to_ack(RESUMES);
     if matches!(cut, Cut::Bridge) {
-        return; // Either side may lead: the third node hears both.
+        return; // Either side may lead: the third node reaches both.
     }
     let heir = within(RESUMES, || lan.leader_of(&others)).expect("a leader among those who reach each other");
     // Only the new leader knows this write. If the old leader answers its client, it must not miss the write.
@@ -121,7 +121,7 @@ fn one_round(lan: &Lan, cut: Cut, crowd: &Crowd, mark: &str) {
     }
 }
 
-/// What operators can expect on machines that are not busy: the long run is judged by this.
+/// The recovery time that operators can expect on idle machines. The long test uses this limit.
 const SERVES_AGAIN: Duration = Duration::from_secs(2);
 
 /// For a machine that builds and tests other things at the same time. TCP alone would take 40 s.

@@ -1,4 +1,5 @@
-//! The admin door of a real node: which identity may make which calls, what refused callers are told, and what the log records.
+//! The admin door of a real node: which identity may make which calls, which errors refused callers get, and what the log
+//! records.
 //! Also: slow clients must not block others.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]

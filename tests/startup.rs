@@ -1,4 +1,4 @@
-//! What a user is told if the machine lacks something: each error says what is missing, where, and what to do.
+//! Startup errors on a machine that lacks something: each error says what is missing, where, and what to do.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;

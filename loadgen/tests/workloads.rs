@@ -406,7 +406,7 @@ fn run(only: &str) -> Vec<String> {
             found.as_ref().map_or("WRONG", |()| "ok")
         );
         if let Err(why) = found {
-            wrong.lock().expect("nobody panics with it").push(format!("{}: {why}", case.name));
+            wrong.lock().expect("the mutex is not poisoned").push(format!("{}: {why}", case.name));
         }
     };
     let wanted =
@@ -416,7 +416,7 @@ fn run(only: &str) -> Vec<String> {
         for _ in 0..4 {
             scope.spawn(|| {
                 loop {
-                    let next = queue.lock().expect("nobody panics with it").next();
+                    let next = queue.lock().expect("the mutex is not poisoned").next();
                     match next {
                         Some(case) => check(case),
                         None => break,
@@ -429,7 +429,7 @@ fn run(only: &str) -> Vec<String> {
         check(case);
         cluster.heal();
     }
-    wrong.into_inner().expect("nobody panics with it")
+    wrong.into_inner().expect("the mutex is not poisoned")
 }
 
 fn main() -> ExitCode {

@@ -4,7 +4,7 @@
 use crate::planted::{self, Bug};
 use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
 
-/// What a member may do.
+/// A member's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     Voter,

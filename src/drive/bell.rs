@@ -58,7 +58,7 @@ impl Doorbell {
     /// The next ring wakes this task.
     #[cfg(feature = "glommio")]
     pub(super) fn set_waker(&self, waker: Waker) {
-        *self.waker.lock().expect("nobody panics while waking") = Some(waker);
+        *self.waker.lock().expect("the mutex is not poisoned") = Some(waker);
     }
 
     /// Returns false if the bell was rung since `wake`: the loop then looks again instead of sleeping.
@@ -76,7 +76,7 @@ impl Doorbell {
 impl Bell for Doorbell {
     fn ring(&self) {
         if self.state.swap(RUNG, Ordering::SeqCst) == ASLEEP {
-            if let Some(waker) = self.waker.lock().expect("nobody panics while waking").take() {
+            if let Some(waker) = self.waker.lock().expect("the mutex is not poisoned").take() {
                 return waker.wake();
             }
             let wrote = (&self.event).write(&1u64.to_ne_bytes());

@@ -84,7 +84,7 @@ mod tests {
         let dir = Arc::new(Dir::open(at.path()).unwrap());
         let mut media = Files::new(dir.clone());
         media.create(Name::Segment(0), 8192).unwrap();
-        // What the kernel keeps of a killed process with a pending request: only the open file.
+        // For a killed process with a pending request, the kernel keeps only the open file.
         let under_way = dir.open_file(Name::Segment(0)).unwrap();
         drop((media, dir));
         let landing = std::thread::spawn(move || {

@@ -38,7 +38,7 @@ impl Resolver {
 
 impl Known {
     fn look(&self) {
-        let places = self.places.lock().expect("nobody panics with it");
+        let places = self.places.lock().expect("the mutex is not poisoned");
         let is_idle = |places: &mut BTreeMap<String, Option<SocketAddr>>| places.is_empty();
         let places = self.asked.wait_while(places, is_idle).expect("as above");
         let hosts: Vec<String> = places.keys().cloned().collect();
@@ -59,7 +59,7 @@ impl Known {
 
 impl Names for Resolver {
     fn find(&self, host: &str) -> Option<SocketAddr> {
-        let mut places = self.0.places.lock().expect("nobody panics with it");
+        let mut places = self.0.places.lock().expect("the mutex is not poisoned");
         if let Some(place) = places.get(host) {
             return *place;
         }
@@ -79,7 +79,7 @@ mod tests {
     fn a_name_is_found_once_it_was_looked_up() {
         let (names, begin) = (Resolver::start().unwrap(), Instant::now());
         let found = loop {
-            assert!(begin.elapsed() < Duration::from_secs(60), "nobody looks");
+            assert!(begin.elapsed() < Duration::from_secs(60), "the name was never resolved");
             if let Some(found) = names.find("localhost:7400") {
                 break found;
             }

@@ -1,4 +1,4 @@
-//! What a loop is given before it runs.
+//! The settings and resources of an event loop.
 
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;

@@ -181,7 +181,7 @@ pub fn no_delay(fd: BorrowedFd<'_>) {
     set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1);
 }
 
-/// Limits the unsent output in the kernel. What a client does not read then waits in this process, where it counts towards
+/// Limits the unsent output in the kernel. Output that a client does not read then waits in this process, where it counts towards
 /// limits. The kernel would take megabytes more of it, produced for a client that never reads.
 pub fn hold_little(fd: BorrowedFd<'_>) {
     set(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, HELD_MAX);

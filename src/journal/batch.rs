@@ -1,7 +1,7 @@
 //! A batch: the unit of the log. One index, one epoch, many commands.
 //!
 //! Peers exchange these bytes, disks store them and `apply` reads them; all copies of a batch are identical, byte
-//! for byte. What is specific to a node (its watermark, the batch's place on its disk) is kept outside, in header
+//! for byte. Node-specific data (its watermark, the batch's place on its disk) is kept outside, in header
 //! blocks.
 
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, sum};

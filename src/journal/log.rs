@@ -14,7 +14,7 @@ use crate::parcel::Base;
 use crate::superblock::Super;
 use crate::{Batch, BatchHead};
 
-/// What this node knows of a log index.
+/// The state of a log index on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub index: Index,

@@ -82,7 +82,7 @@ impl Room {
 
     pub fn params(&self) -> Params {
         let usual = Params::default();
-        // One slot for each 16 KiB, whatever the segment size.
+        // One slot for each 16 KiB, regardless of the segment size.
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
         let params = Params {
             segment_bytes: self.segment_bytes,

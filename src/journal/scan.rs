@@ -78,7 +78,7 @@ impl<'a, M: Media> Window<'a, M> {
     }
 }
 
-/// What the latest frame says of an index.
+/// The latest frame's record of an index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Word {
     pub head: BatchHead,
@@ -87,7 +87,7 @@ pub(crate) struct Word {
     pub rank: (u64, Index),
 }
 
-/// What the frames of a segment file say of it.
+/// The state of a segment file according to its frames.
 #[derive(Clone, Copy, Debug)]
 pub struct FileSeen {
     pub file: u32,

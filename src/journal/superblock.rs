@@ -262,7 +262,7 @@ pub fn read(media: &mut impl Media) -> Copies {
 }
 
 /// Chooses the generation to use: the newest, if both its copies are intact, or if one is and the previous generation has an
-/// intact copy that it continues. Then one torn write and one damaged copy explain whatever is missing. With fewer intact copies
+/// intact copy that it continues. Then one torn write and one damaged copy explain all missing copies. With fewer intact copies
 /// there may have been a newer generation, and `choose` fails instead of guessing.
 ///
 /// Two boots may each have written a generation of the same number, if the first write was torn and the second boot did not see

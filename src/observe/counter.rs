@@ -62,7 +62,7 @@ pub struct Number {
 }
 
 counters!(
-    /// What an event loop has done since it started.
+    /// The counters of an event loop.
     LoopCounters {
         /// Times that the thread slept.
         parks: Total,

@@ -1,4 +1,4 @@
-//! What travels on the lanes between stages. A parcel is one turn's work of its sender.
+//! The messages on the lanes between stages. A parcel is one turn's work of its sender.
 
 use quorate_base::{
     Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
@@ -53,7 +53,7 @@ pub struct Reads {
 pub enum EdgeOut {
     Outcomes(Outcomes),
     Answers(Answers),
-    /// Whether this node hears from a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
+    /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
     Serving(bool),
     /// The leader, and what else clients may want to know of the cluster.
     Standing(std::sync::Arc<Standing>),
@@ -67,7 +67,7 @@ pub enum EdgeOut {
         verdict: Verdict,
     },
     /// The state was replaced by a snapshot: this node has not seen the changes that led to it. Commands of this lane below this
-    /// sequence get no outcome: their clients are told that the result is unknown.
+    /// sequence get no outcome: their clients receive an error that the result is unknown.
     Unknown {
         below: u64,
     },
@@ -162,7 +162,7 @@ pub enum ApplyOut {
     Halt(String),
 }
 
-/// What an operator may ask of the order stage, and the answers.
+/// Operator requests to the order stage, and their responses.
 #[derive(Clone, Debug)]
 pub enum Ask {
     Status,

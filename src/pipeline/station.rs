@@ -6,7 +6,7 @@
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskEvent, Net, NetEvent, Turn};
 
-/// What a loop provides to its station.
+/// The services that a loop provides to its station.
 pub trait Ports: Net + Disk {
     /// The wall clock: only for timestamps that people read, never compared. Everything else uses `now`.
     fn wall_ms(&self) -> u64;
@@ -41,7 +41,7 @@ pub trait Station {
         String::new()
     }
 
-    /// The process was told to terminate: hand over what others wait for, then be done. Called once, before a `turn`.
+    /// Begins a graceful shutdown: the station hands over its duties and then finishes. Called once, before a `turn`.
     fn on_stop(&mut self, now: Nanos);
 
     /// True ends the loop, after the requests already made have been started.

@@ -1,4 +1,4 @@
-//! What is known of the file system under the data directory: written by the drive every few seconds, read by the order stage and
+//! Statistics of the file system under the data directory: written by the drive every few seconds, read by the order stage and
 //! the admin door.
 
 use quorate_observe::Counter;

@@ -36,7 +36,7 @@ pub const BODY_MAX: u32 = (1 << 20) - 1024;
 /// Request numbers are below this.
 pub const REQUEST_MAX: u64 = 1 << 62;
 
-/// What a client asks.
+/// The kinds of frames that a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Ask {
@@ -61,7 +61,7 @@ pub enum Ask {
     Ping = 10,
 }
 
-/// What a server says.
+/// The kinds of frames that a server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Say {
@@ -160,7 +160,7 @@ pub enum Malformed {
     TooLong { length: u32, max: u32 },
 }
 
-/// What stands at the front of some bytes.
+/// The result of parsing the start of a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Front<'a> {
     Frame(Head, &'a [u8]),

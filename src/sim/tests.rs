@@ -114,7 +114,7 @@ fn orders_of_removed_members_are_refused() {
         assert_eq!(run.failure, None, "seed {seed}");
         refused += run.tally.orders_refused;
     }
-    assert!(refused > 0, "nobody has tried");
+    assert!(refused > 0, "no order was refused");
 }
 
 /// Invariant 34: a leader that cannot write steps down within one election timeout and reports the failure.

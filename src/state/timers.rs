@@ -19,7 +19,7 @@ pub struct Timers {
     /// An entry for every timer that is not expiring, never later than its deadline. Entries of removed or replaced
     /// timers are skipped.
     queue: BinaryHeap<Reverse<(Nanos, u64, u64)>>,
-    /// Every timer runs at least from this time on, since a new leader has not heard from any client yet.
+    /// Every timer runs at least from this time on, since a new leader has not received any keep-alive yet.
     led_from: Nanos,
     /// Timers whose expiry was proposed in this epoch.
     expiring: Vec<u64>,

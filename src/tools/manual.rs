@@ -81,7 +81,7 @@ mod tests {
                 let dir = tempfile::tempdir().unwrap();
                 let file = dir.path().join("quorate");
                 std::fs::write(&file, &text).unwrap();
-                // What the shell runs when a user types `quorate snapshot s` and presses the tabulator key.
+                // The shell runs this when a user types `quorate snapshot s` and presses Tab.
                 let typed = "COMP_WORDS=(quorate snapshot s); COMP_CWORD=2; _quorate quorate s snapshot";
                 let script = format!("set -e; . {}; {typed}; echo ${{COMPREPLY[@]}}", file.display());
                 let bash = Command::new("bash").args(["-c", &script]).stdin(Stdio::null()).output().unwrap();

@@ -251,7 +251,10 @@ mod tests {
         assert_eq!(read(&[0xc4, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xde, 0, 1, 0xa1, b'a', 0xe0]).unwrap(), Some(json!({"a": -32})));
         assert!(read(&[0x91; 1000]).is_err(), "it lies too deep");
-        assert!(read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(), "no memory for what is only said");
+        assert!(
+            read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(),
+            "a claimed length allocates nothing"
+        );
         let many = [&[0xdd, 0, 0xff, 0, 0][..], &vec![0; 3 << 20]].concat();
         assert!(read(&many).is_err(), "each byte would take thirty");
         assert!(read(&[0xc1]).is_err() && read(&[0x81, 1, 1]).is_err());

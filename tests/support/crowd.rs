@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The time-out for reading everything back.
 const READS: Duration = Duration::from_secs(120);
 
-/// What one writer knows of its writes.
+/// One writer's record of its writes.
 #[derive(Default)]
 pub struct Book {
     /// Acknowledged writes: value and revision.
@@ -99,7 +99,7 @@ impl Crowd {
         }
     }
 
-    /// Ends the load and returns the books.
+    /// Ends the load and returns the writers' records.
     pub fn finish(mut self) -> Vec<Book> {
         self.shared.over.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().expect("writers report, they do not panic"));
@@ -257,7 +257,7 @@ fn judge(key: &[u8], value: &[u8], revision: u64, found: Option<&Kv>) -> Result<
     }
 }
 
-/// Reads everything back through each node, and compares it with the books and with the other nodes.
+/// Reads everything back through each node, and compares it with the writers' records and with the other nodes.
 pub fn audit(nodes: &[Node], books: &[Book]) {
     await_agreement(nodes);
     let mut first: Option<Vec<Kv>> = None;
@@ -284,7 +284,11 @@ fn audit_one(found: &[Kv], books: &[Book]) {
         }
         for (key, value) in &book.unsure {
             if let Some(kv) = found.remove(&key[..]) {
-                assert!(kv.value == *value, "{} has a value that nobody wrote", String::from_utf8_lossy(key));
+                assert!(
+                    kv.value == *value,
+                    "{} has a value that was never written",
+                    String::from_utf8_lossy(key)
+                );
             }
         }
         let times = found.remove(counter(writer).as_bytes()).map_or(0, |kv| kv.version);
@@ -295,8 +299,8 @@ fn audit_one(found: &[Kv], books: &[Book]) {
             book.doubtful
         );
     }
-    // Keys that a test has written itself, it also checks itself.
+    // A test checks the keys that it has written directly.
     let strangers = found.keys().filter(|key| !key.starts_with(b"mark/"));
     let strangers: Vec<_> = strangers.map(|key| String::from_utf8_lossy(key)).collect();
-    assert!(strangers.is_empty(), "keys that nobody wrote: {strangers:?}");
+    assert!(strangers.is_empty(), "keys that were never written: {strangers:?}");
 }

@@ -10,9 +10,9 @@ const CALLS: [libc::c_long; 3] =
 /// The command, and all that it starts, cannot use io_uring.
 pub fn forbid_io_uring(command: &mut Command) -> &mut Command {
     let step = |code: u32, jt, k| libc::sock_filter { code: code as u16, jt, jf: 0, k };
-    let mut filter = vec![step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)]; // The number of the call.
+    let mut filter = vec![step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)]; // Loads the system call number.
     for (nth, call) in CALLS.iter().enumerate() {
-        let past = (CALLS.len() - nth) as u8; // To the refusal.
+        let past = (CALLS.len() - nth) as u8; // The jump distance to the instruction that refuses the call.
         filter.push(step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, past, *call as u32));
     }
     filter.push(step(libc::BPF_RET | libc::BPF_K, 0, libc::SECCOMP_RET_ALLOW));

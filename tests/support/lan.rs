@@ -165,7 +165,7 @@ impl Lan {
         }
     }
 
-    /// Drops everything that `from` sends to `to`. What `to` sends still arrives.
+    /// Drops everything that `from` sends to `to`. Packets from `to` still arrive.
     pub fn mute(&self, from: u8, to: u8) {
         let (space, address, device) = (self.space(from), self.address(to), self.device(from));
         let neighbour = ["neigh", "replace", &address, "lladdr", NOWHERE, "nud", "permanent", "dev", &device];

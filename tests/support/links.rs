@@ -6,7 +6,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Pieces in transit in one direction. With so many the sender must wait, as behind a full pipe.
+/// The maximum number of pieces in transit in one direction. At this limit the sender blocks.
 const PIECES: usize = 4096;
 const PIECE: usize = 64 << 10;
 

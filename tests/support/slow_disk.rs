@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 pub struct SlowDisk(PathBuf);
 
 impl SlowDisk {
-    /// Limits what `pid` writes to the device under `dir` from now on. `None`: this user or machine cannot.
+    /// Limits what `pid` writes to the device under `dir` from now on. Returns `None` without the necessary privileges or kernel
+    /// support.
     pub fn under(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
         let device = std::fs::metadata(dir).ok()?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));

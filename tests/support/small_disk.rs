@@ -18,7 +18,8 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts an empty file system of so many megabytes at `at`. `None`: this user or machine cannot.
+    /// Mounts an empty file system of so many megabytes at `at`. Returns `None` without the necessary privileges or kernel
+    /// support.
     pub fn new(at: &Path, image: &Path, megabytes: u64) -> Option<SmallDisk> {
         std::fs::create_dir_all(at).unwrap();
         std::fs::File::create(image).unwrap().set_len(megabytes << 20).unwrap();
@@ -27,7 +28,8 @@ impl SmallDisk {
         made.then(|| SmallDisk { at: at.into() })
     }
 
-    /// Mounts a file system over `at`, and copies the files from there into it. `None`: this user or machine cannot.
+    /// Mounts a file system over `at`, and copies the files from there into it. Returns `None` without the necessary privileges
+    /// or kernel support.
     pub fn under(at: &Path, image: &Path) -> Option<SmallDisk> {
         let file = std::fs::File::create(image).unwrap();
         file.set_len(MEGABYTES << 20).unwrap();

@@ -179,7 +179,7 @@ impl Stand {
                     EdgeIn::Touches(ids) => {
                         self.to_apply.send(ApplyIn::Touches { from: NodeId(1), at: self.now, ids });
                     }
-                    EdgeIn::Change { .. } => unreachable!("nobody here changes members"),
+                    EdgeIn::Change { .. } => unreachable!("these tests make no membership changes"),
                 }
             }
             let again = self.time("apply", |stand| stand.apply.turn(stand.now)).again;

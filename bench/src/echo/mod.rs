@@ -75,7 +75,7 @@ pub fn run(args: Args) -> Result<(), String> {
     Ok(())
 }
 
-/// What the client measured.
+/// The client's measurements.
 struct Seen {
     latency_ns: Histogram<u64>,
     secs: f64,

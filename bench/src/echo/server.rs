@@ -71,7 +71,9 @@ impl Station for Echo {
                     self.dirty.push(conn);
                 }
             }
-            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => unreachable!("the echo dials nobody"),
+            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {
+                unreachable!("the echo server never dials")
+            }
             NetEvent::Datagrams { .. } => unreachable!("the echo has no port for them"),
         }
     }

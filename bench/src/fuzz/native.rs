@@ -42,7 +42,7 @@ pub fn write(rng: &mut Rng) -> bool {
     let fits = archive.check();
     let owned: Write = rkyv::deserialize::<Write, Failure>(archive).expect("an archive that was opened");
     let again = owned.encode();
-    assert_eq!(Write::open(&again).expect("what we encode opens").check(), fits);
+    assert_eq!(Write::open(&again).expect("an encoded write can be decoded").check(), fits);
     fits.is_ok()
 }
 

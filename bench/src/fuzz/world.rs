@@ -18,7 +18,7 @@ pub struct World {
     pub rig: Rig,
     pub machine: Machine,
     index: Index,
-    /// What each connection was sent.
+    /// The output sent to each connection.
     pub heard: BTreeMap<u32, Vec<u8>>,
 }
 

@@ -68,7 +68,7 @@ fn field(text: &str, name: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// What a whole disk and the loopback interface have done since boot, for all processes of the machine.
+/// The I/O of a whole disk and of the loopback interface since boot, for all processes of the machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Machine {
     pub disk_writes: u64,

@@ -106,7 +106,7 @@ pub struct Measured {
     pub machine_series: Vec<Machine>,
     /// The fault that was injected, or why that failed.
     pub fault: Option<Result<fault::Done, String>>,
-    /// What the watchers received meanwhile.
+    /// The events that the watchers received meanwhile.
     pub told: Option<Told>,
     pub ceiling: Option<Ceiling>,
     /// Parts of the history, one for each thread.

@@ -99,7 +99,7 @@ pub struct Ended {
     pub stamp: u64,
 }
 
-/// What all connections have in common: the form of keys and values, and the kind of reads.
+/// Settings shared by all connections: the form of keys and values, and the kind of reads.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub protocol: Protocol,

@@ -45,7 +45,7 @@ impl Null {
             fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
         };
         while ticks() < 10 {
-            assert!(since.elapsed() < PATIENCE, "nobody asks this server for anything");
+            assert!(since.elapsed() < PATIENCE, "the server received no request");
             thread::sleep(Duration::from_millis(20));
         }
     }

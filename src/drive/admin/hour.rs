@@ -98,7 +98,7 @@ mod tests {
     fn an_hour_is_kept_and_the_columns_of_all_nodes_are_merged() {
         let (mut one, mut other) = (Hour::default(), Hour::default());
         one.add(1_000_000, &[]);
-        assert!(one.columns.is_empty(), "what never happens takes no memory");
+        assert!(one.columns.is_empty(), "an empty sample takes no memory");
         one.add(1_000_000, &[(1, 2), (1_000_000, 3)]);
         one.add(1_000_009, &[(1, 1)]);
         one.add(1_000_030, &[(u64::MAX, 1)]);

@@ -18,7 +18,7 @@ pub enum Phase {
     /// Connecting; the station knows the dial by this token.
     Dialling(u64),
     Open,
-    /// The station closed it. What was sent goes out, and received bytes are dropped until the peer closes too.
+    /// The station closed the connection. Pending output is still sent, and received bytes are dropped until the peer closes too.
     Closing,
     /// Waits for the last completions.
     Dead,

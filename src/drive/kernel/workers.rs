@@ -68,7 +68,7 @@ impl Workers {
     }
 
     pub fn reap(&self, into: &mut Vec<Done>) {
-        into.append(&mut self.shared.done.lock().expect("nobody panics with it"));
+        into.append(&mut self.shared.done.lock().expect("the mutex is not poisoned"));
     }
 }
 
@@ -83,7 +83,7 @@ impl Drop for Workers {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().expect("nobody panics with it")
+        self.queue.lock().expect("the mutex is not poisoned")
     }
 
     fn work(&self) {
@@ -92,14 +92,14 @@ impl Shared {
             if let Some(job) = queue.jobs.pop_front() {
                 drop(queue);
                 let done = job.run();
-                self.done.lock().expect("nobody panics with it").push(done);
+                self.done.lock().expect("the mutex is not poisoned").push(done);
                 self.bell.ring();
                 queue = self.lock();
             } else if queue.closed {
                 return;
             } else {
                 queue.idle += 1;
-                queue = self.come.wait(queue).expect("nobody panics with it");
+                queue = self.come.wait(queue).expect("the mutex is not poisoned");
                 queue.idle -= 1;
             }
         }

@@ -1,9 +1,9 @@
-//! What one edge lane counts, for the metrics page.
+//! The counters of one edge lane, for the metrics page.
 
 use quorate_observe::counters;
 
 counters!(
-    /// What one edge lane has done since the start, and how full it is.
+    /// One edge lane's activity since startup, and its current load.
     Counters {
         /// Connections accepted.
         accepted: Total,

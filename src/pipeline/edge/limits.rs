@@ -2,7 +2,7 @@
 
 use quorate_base::Nanos;
 
-/// What one connection may hold, and how many there may be.
+/// Limits on the resources of each connection and on the number of connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub connections: usize,

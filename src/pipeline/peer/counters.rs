@@ -1,9 +1,9 @@
-//! What the metrics page shows of the links between nodes.
+//! Metrics of the links between nodes.
 
 use quorate_observe::counters;
 
 counters!(
-    /// What the links to the other members do.
+    /// Counters of the links to the other members.
     PeerCounters {
         /// Links to other nodes that are up.
         links_up: Gauge,

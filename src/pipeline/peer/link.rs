@@ -21,7 +21,7 @@ pub struct Link {
     /// A link to a caller that this node's configuration does not name. It exists while that node is connected. Without it, a
     /// node that has missed a change of members could not answer the new ones, and would never learn of them.
     pub guest: bool,
-    /// The other node was told this node's address.
+    /// This node's address has been sent to the other node.
     pub told: bool,
     /// Until the other node has proved itself: the hello that it was sent, and what has arrived of its proof.
     pub greeting: Option<(Hello, Vec<u8>)>,

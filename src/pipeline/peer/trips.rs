@@ -1,4 +1,4 @@
-//! Measures the round-trip time to each other member: from a leader's probe, which is answered at once whatever the disk does, to
+//! Measures the round-trip time to each other member: from a leader's probe, which is answered without waiting for the disk, to
 //! the first answer that confirms it.
 
 use std::sync::Arc;

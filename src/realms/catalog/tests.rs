@@ -131,7 +131,7 @@ fn a_failed_condition_changes_nothing() {
         why.contains("failed to set key \"a\", index is stale") && why.contains("key \"c\" doesn't exist"),
         "{why}"
     );
-    assert!(world.state().entry(b"b").is_none(), "what was done before is undone");
+    assert!(world.state().entry(b"b").is_none(), "earlier operations are rolled back");
     assert_eq!(world.state().index(), index, "and leaves no trace");
 }
 
@@ -148,7 +148,7 @@ fn a_lock_has_one_holder_and_its_count_never_falls() {
     assert_eq!(lock(&world).0, 2);
     world.write(&[Op::End([1; 16])]);
     assert_eq!(lock(&world), (2, None));
-    assert!(!world.write(&[held(Verb::Lock, "a", 2)]), "nobody gets it for a while");
+    assert!(!world.write(&[held(Verb::Lock, "a", 2)]), "the lock delay applies");
     world.now += 5 * SECOND;
     assert!(world.write(&[held(Verb::Lock, "a", 2)]));
     assert_eq!(lock(&world), (3, Some([2; 16])));
@@ -337,7 +337,7 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     let found = world.state();
     let found = found.check("n1", "c").unwrap();
     assert_eq!((found.status, found.output), ("critical", output));
-    assert!(world.state().refresh_timer("n1", "c").is_none(), "nobody waits for more of that");
+    assert!(world.state().refresh_timer("n1", "c").is_none(), "the refresh timer is removed");
     world.now += 60 * SECOND;
     let missed = world.due();
     world.command(ops::MISSED, &missed[0]);
@@ -394,7 +394,11 @@ fn only_results_from_the_owner_of_a_check_count() {
     assert_eq!(both.len(), 2);
     assert_eq!(find(&mut world, &both[0], HOST, "critical"), "passing");
     assert_eq!(find(&mut world, &both[1], HOST, "passing"), "passing");
-    assert_eq!(find(&mut world, &both[1], HOST, "critical"), "passing", "the other has heard of an answer");
+    assert_eq!(
+        find(&mut world, &both[1], HOST, "critical"),
+        "passing",
+        "the other server knows that the host has responded"
+    );
     assert_eq!(find(&mut world, &both[0], HOST, "critical"), "critical");
     // A dead server owns no checks, so its late results are ignored.
     world.write(&[Op::Service(Verb::Delete, &first, server)]);

@@ -107,7 +107,7 @@ fn nodes_expire_on_time_and_once() {
     assert_eq!(ends.len(), 2);
     assert!(due(&mut realm, 3).is_empty(), "proposed once");
     make(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
-    assert_eq!(due(&mut realm, 3).len(), 3, "whatever comes before is looked at again");
+    assert_eq!(due(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
     let said: Vec<_> = ends.iter().map(|(kind, end)| run(&mut realm, 3 * SECOND, *kind, end).1).collect();
     assert_eq!(said, [b"".to_vec(), b"\0/soon".to_vec()], "one was given another life");
@@ -143,7 +143,11 @@ fn a_thousand_events_are_kept() {
     let odd = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
     assert_eq!(ask(&realm, Which::Event, flag::RECURSIVE, "", 6), odd);
     assert_eq!(ask(&realm, Which::Event, 0, "/odd", 6), Said::Nothing);
-    assert_eq!(ask(&realm, Which::Event, 0, "/even/a", 0), Said::Nothing, "what comes next");
+    assert_eq!(
+        ask(&realm, Which::Event, 0, "/even/a", 0),
+        Said::Nothing,
+        "the request waits for the next event"
+    );
     // A loaded state continues at the same index.
     let mut loaded = V2::default();
     loaded.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());

@@ -552,7 +552,7 @@ impl Watch {
         let between = judge.model.changes.get(self.at..upto).unwrap_or_default();
         match between.iter().find(|rec| self.wants(rec)) {
             Some(missed) => Err(format!(
-                "26: a watch ends as if told of all below {revision}, but not of {}",
+                "26: a watch ends as complete below revision {revision}, but did not receive {}",
                 short(missed)
             )),
             None => Ok(()),

@@ -48,7 +48,7 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
         world.machine(ONE).disk.flip(File::Snapshot(base), 100, 3);
         goes_on(&mut world);
         let counts = world.machines[0].replica().expect("it runs").counts;
-        assert_eq!((counts.installs, counts.refetches), (0, 0), "{voters} voters: nobody else was asked");
+        assert_eq!((counts.installs, counts.refetches), (0, 0), "{voters} voters: no snapshot is fetched");
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = with_two(voters);

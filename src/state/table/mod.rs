@@ -51,7 +51,7 @@ pub struct Table {
     ahead: Option<Box<Ahead>>,
 }
 
-/// What a record adds to the digest.
+/// A record's contribution to the digest.
 fn content(key_sum: u64, value: &[u8]) -> u128 {
     hash128_seeded(value, key_sum)
 }

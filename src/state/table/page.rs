@@ -438,7 +438,7 @@ fn grow(page: &mut Page, need: usize, tray: &mut Tray) {
         return; // A page with a single record has a different layout.
     }
     let mut larger = tray.page(class(view.live() + need).min(PAGE_MAX));
-    let bytes = Arc::get_mut(&mut larger).expect("nobody else holds it");
+    let bytes = Arc::get_mut(&mut larger).expect("the page is not shared");
     let (from, to) = (page.len() - heap, bytes.len() - heap);
     bytes[..front].copy_from_slice(&page[..front]);
     bytes[to..].copy_from_slice(&page[from..]);

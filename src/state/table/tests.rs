@@ -201,7 +201,7 @@ fn a_page_is_released_once_it_is_read() {
     for _ in 0..200 {
         frozen.next();
     }
-    assert!(old.upgrade().is_none(), "read, and nobody's");
+    assert!(old.upgrade().is_none(), "the page is freed after it was read");
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl Tray {
     pub fn finish(&mut self) -> Page {
         let bytes = std::mem::take(&mut self.bytes);
         let mut page = self.page(bytes.len());
-        Arc::get_mut(&mut page).expect("nobody else holds it").copy_from_slice(&bytes);
+        Arc::get_mut(&mut page).expect("the page is not shared").copy_from_slice(&bytes);
         self.bytes = bytes;
         page
     }

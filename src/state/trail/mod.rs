@@ -53,7 +53,7 @@ pub struct Block {
     pub ends: Vec<[u8; 4]>,
     /// For each entry: the distance to the one that it follows (see `distance`; 0: none) | its body.
     pub bytes: Vec<u8>,
-    /// What the block adds to the digest, once it is full.
+    /// The block's contribution to the digest, once it is full.
     sum: u128,
     /// No key was deleted in it, so the block can be dropped without reading its entries.
     is_plain: bool,
@@ -61,7 +61,7 @@ pub struct Block {
     turns: Option<Vec<u32>>,
 }
 
-/// What an entry means for its key.
+/// An entry's effect on its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
     Came,

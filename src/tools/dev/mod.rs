@@ -157,7 +157,7 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String, Stri
     Ok(answer)
 }
 
-/// Sends TERM first, so that leaders hand over and clients are told. Nodes that do not stop in time are killed.
+/// Sends TERM first, so that leaders hand over and clients are notified. Nodes that do not stop in time are killed.
 fn stop(nodes: &mut [Node]) {
     nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(libc::SIGTERM));
     let begin = Instant::now();

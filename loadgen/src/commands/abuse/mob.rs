@@ -52,7 +52,7 @@ impl Orders {
     }
 }
 
-/// What the crowd did, and how the servers reacted.
+/// The crowd's actions and the servers' reactions.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Deeds {
     pub opened: u64,

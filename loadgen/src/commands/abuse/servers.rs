@@ -1,4 +1,4 @@
-//! What the crowd costs the servers: resident memory, read by pid, and elections, from the counter that each system has
+//! The crowd's cost to the servers: resident memory, read by pid, and elections, from the counter that each system has
 //! for them.
 
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! What a crowd sends: requests for the keys of the good clients, and malformed ones.
+//! A crowd's traffic: requests for the keys of the good clients, and malformed ones.
 
 use std::sync::Arc;
 

@@ -87,7 +87,7 @@ pub struct Folder {
     pub env: Value,
     pub versions: Value,
     pub cells: Vec<Cell>,
-    /// What `loadgen compare` found.
+    /// The result of `loadgen compare`.
     pub verdicts: Option<Value>,
     /// Result files that could not be read, with why.
     pub broken: Vec<String>,

@@ -38,7 +38,7 @@ pub struct Calls {
     success: Vec<u8>,
 }
 
-/// What has arrived for a call, with its stream.
+/// Input received for a call, with its stream.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Told<'a> {
     /// A part of its answers, each of which begins with a header of five bytes.

@@ -59,5 +59,5 @@ fn calls_that_time_out_are_counted() {
     assert_eq!(w.edge.counters().timed_out.read(), 30);
     w.net.stuck.clear();
     let heard = client.tell(&mut w, &[]);
-    assert_eq!((ended(&heard, 0), ended(&heard, 14)), (3, 30), "what was answered in time is whole");
+    assert_eq!((ended(&heard, 0), ended(&heard, 14)), (3, 30), "calls answered in time are complete");
 }

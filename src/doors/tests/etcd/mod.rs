@@ -64,7 +64,7 @@ impl Client {
             world.now.0 += 1000; // Long calls continue when the clock advances.
         }
         let heard = self.grpc.hear(&world.take_bytes(self.conn), &mut Vec::new());
-        heard.expect("what a server says")
+        heard.expect("valid server output")
     }
 
     /// Makes a unary call. Returns the response, the status code and the status text.

@@ -42,7 +42,7 @@ fn a_put_is_visible_to_ranges_and_watches() {
     let (response, code, _) = one.call(&mut w, RANGE, &put(b"k", b""));
     assert_eq!((code, number_in(&response, 4), within(within(&response, 2), 5)), (0, 1, &b"v"[..]));
 
-    let [Heard::Message(_, told)] = &other.tell(&mut w, &[])[..] else { panic!("not told") };
+    let [Heard::Message(_, told)] = &other.tell(&mut w, &[])[..] else { panic!("no message") };
     let event = within(told, 11);
     assert_eq!((revision(told), within(within(event, 2), 1)), (2, &b"k"[..]));
 }

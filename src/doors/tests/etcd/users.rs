@@ -62,15 +62,15 @@ fn put(w: &mut World, client: &mut Client, key: &[u8]) -> (u8, String) {
 fn a_certificate_names_its_user() {
     let mut w = world();
     let mut ann = Client::named(&mut w, 0, Some("CN=ann,O=acme"));
-    assert_eq!(put(&mut w, &mut ann, b"b").0, 0, "nobody is asked for a name yet");
+    assert_eq!(put(&mut w, &mut ann, b"b").0, 0, "authentication is still disabled");
     turn_on(&mut w);
-    assert_eq!(put(&mut w, &mut ann, b"a").0, 3, "she was nobody; that is asked again now");
+    assert_eq!(put(&mut w, &mut ann, b"a").0, 3, "the connection had no user; it is now looked up again");
     let (mut eve, mut nobody) = (Client::named(&mut w, 1, Some("CN=eve")), Client::new(&mut w, 2));
     assert_eq!(put(&mut w, &mut ann, b"a"), (0, String::new()));
     assert_eq!(put(&mut w, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut w, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut w, &mut nobody, b"a"), (3, "etcdserver: user name is empty".into()));
-    assert_eq!(eve.call(&mut w, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "that is for everybody");
+    assert_eq!(eve.call(&mut w, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "AuthStatus needs no permission");
 
     let gateway = w.connect_as(3, CALLS, Some("CN=ann"));
     w.bytes(gateway, b"POST /v3/kv/put HTTP/1.1\r\ncontent-length: 14\r\n\r\n{\"key\":\"YQ==\"}");

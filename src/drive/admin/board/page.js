@@ -1,6 +1,6 @@
 // Helpers for all pages: elements, numbers in readable form, and requests to this node.
 
-/// Makes an element. Strings among `children` become text, whatever they contain: no function here parses HTML.
+/// Makes an element. Strings among `children` always become plain text: no function here parses HTML.
 export function el(name, props = {}, ...children) {
   const svg = ["svg", "path", "polyline", "rect", "line"].includes(name);
   const made = svg ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);

@@ -142,7 +142,7 @@ impl Watch {
     pub fn on_progress(&mut self, judge: &Judge, revision: u64) -> Verdict {
         if let Some(missing) = self.lacks(&judge.model, revision) {
             return Err(format!(
-                "30: a watch is said to be at revision {revision}, and did not receive {}",
+                "30: a watch is reported to be at revision {revision}, and did not receive {}",
                 short(missing)
             ));
         }

@@ -183,10 +183,10 @@ async fn locks(mut client: Client, root: &str) -> Outcome {
 async fn elections(mut client: Client, root: &str) -> Outcome {
     let lease = client.lease_grant(60, None).await?.id();
     let won = client.campaign(root, "one", lease).await?;
-    let leader = won.leader().ok_or("nobody leads")?.clone();
-    same!(client.leader(root).await?.kv().ok_or("nobody leads")?.value_str()?, "one");
+    let leader = won.leader().ok_or("no leader")?.clone();
+    same!(client.leader(root).await?.kv().ok_or("no leader")?.value_str()?, "one");
     let mut seen = client.observe(root).await?;
-    same!(seen.message().await?.ok_or("it ended")?.kv().ok_or("nobody leads")?.value_str()?, "one");
+    same!(seen.message().await?.ok_or("it ended")?.kv().ok_or("no leader")?.value_str()?, "one");
     client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
     same!(client.leader(root).await.is_err(), true);
     Ok(())
