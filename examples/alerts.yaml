@@ -32,7 +32,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} goes on changing its leader"
+          summary: "{{ $labels.job }} keeps changing its leader"
           runbook: docs/alarms.md#quorateelectsoften
 
       - alert: QuorateMembersCutOff
@@ -55,7 +55,7 @@ groups:
         expr: quorate_disk_refuses == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} refuses what adds data: no majority has disk space for it"
+          summary: "{{ $labels.job }} refuses writes that add data: no majority has disk space for them"
           runbook: docs/alarms.md#quoraterefusesdata
 
       - alert: QuorateStateNearlyFull
@@ -63,7 +63,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has room for little more data"
+          summary: "{{ $labels.instance }} is running out of space for data"
           runbook: docs/alarms.md#quoratestatenearlyfull
 
       - alert: QuorateDiskSlow
@@ -78,7 +78,7 @@ groups:
         expr: quorate_unknown_slots > 0 or quorate_bad_supers > 0 or increase(quorate_repairs[1d]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has lost or changed what was written"
+          summary: "The disk of {{ $labels.instance }} has lost or corrupted data"
           runbook: docs/alarms.md#quoratediskdamaged
 
       - alert: QuorateConnectionsNearlyFull
@@ -86,12 +86,12 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} will soon turn clients away"
+          summary: "{{ $labels.instance }} is near its connection limit"
           runbook: docs/alarms.md#quorateconnectionsnearlyfull
 
       - alert: QuorateCertificateEnds
         expr: quorate_certificate_ends_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.file }} of {{ $labels.instance }} is good for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alarms.md#quoratecertificateends

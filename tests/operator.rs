@@ -145,7 +145,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     at_last(&with(&["snapshot", "save", text(&saved)]), "");
     assert!(refused(&with(&["snapshot", "save", text(&saved)])).contains("exists"));
     let verified = done(&["snapshot", "verify", text(&saved)]);
-    assert!(verified.contains("whole"), "{verified}");
+    assert!(verified.contains("intact"), "{verified}");
     let again = cluster.dir.join("again");
     at_last(&with(&["snapshot", "save", text(&again), "--existing"]), "");
 
@@ -177,9 +177,10 @@ fn an_operator_runs_a_cluster_by_commands() {
 
     cluster.doing("damaging a snapshot");
     let sound = std::fs::read(&saved).unwrap();
-    for (what, at, word) in
-        [("a byte of its state", 700, "damaged"), ("its trailer", sound.len() - 4_000, "no whole snapshot")]
-    {
+    for (what, at, word) in [
+        ("a byte of its state", 700, "damaged"),
+        ("its trailer", sound.len() - 4_000, "not a complete snapshot"),
+    ] {
         let mut bent = sound.clone();
         bent[at] ^= 4;
         std::fs::write(&again, &bent).unwrap();
@@ -190,9 +191,9 @@ fn an_operator_runs_a_cluster_by_commands() {
         assert!(!nowhere.exists(), "a damaged snapshot left a directory behind");
     }
     std::fs::write(&again, &sound[..sound.len() - 4096]).unwrap();
-    assert!(refused(&["snapshot", "verify", text(&again)]).contains("no whole snapshot"));
+    assert!(refused(&["snapshot", "verify", text(&again)]).contains("not a complete snapshot"));
     std::fs::write(&again, b"short").unwrap();
-    assert!(refused(&["snapshot", "verify", text(&again)]).contains("no whole snapshot"));
+    assert!(refused(&["snapshot", "verify", text(&again)]).contains("not a complete snapshot"));
     assert!(refused(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
 
     cluster.doing("asking a cluster without a leader");
@@ -225,8 +226,8 @@ fn a_member_joins_is_promoted_and_leaves() {
 
     cluster.doing("refusing what cannot be");
     refused_with(&with(&["member", "add", "2", "127.0.0.1:9"]), &["a member already"]);
-    refused_with(&with(&["member", "promote", "4"]), &["no member"]);
-    refused_with(&with(&["member", "remove", "4"]), &["no member"]);
+    refused_with(&with(&["member", "promote", "4"]), &["not a member"]);
+    refused_with(&with(&["member", "remove", "4"]), &["not a member"]);
     assert!(refused(&with(&["member", "add", "0", "127.0.0.1:9"])).contains("0 is not in 1.."));
     assert!(refused(&with(&["member", "add", "4", "nowhere"])).contains("invalid"));
 
@@ -431,7 +432,7 @@ fn an_unreachable_node_is_reported_with_a_remedy() {
         let _ = stream.write_all(b"220 mail.example ready\r\n\r\n");
     });
     let told = refused(&["status", "--admin", &at]);
-    assert!(told.contains("does not speak HTTP"), "{told}");
+    assert!(told.contains("is not HTTP"), "{told}");
     babble.join().unwrap();
     assert!(refused(&["status", "--admin", "nonsense"]).contains("ADDRESS:PORT"));
     assert!(refused(&["status", "--cluster", "/nonexistent"]).contains("--cluster"));

@@ -409,12 +409,12 @@ fn peers_authenticate_each_other() {
     let log = || nodes[0].as_ref().unwrap().said();
     let refused = within(PATIENCE, || log().contains("does not name the node").then_some(()));
     refused.unwrap_or_else(|| panic!("nobody noticed: {}", log()));
-    assert!(log().contains("no certificate was shown"), "{}", log());
+    assert!(log().contains("no certificate was presented"), "{}", log());
     let mut plain = TcpStream::connect(peers[0]).unwrap();
     plain.set_read_timeout(Some(PATIENCE)).unwrap();
     plain.write_all(&hello(2)).unwrap();
     let _ = plain.read(&mut [0; 64]);
-    within(PATIENCE, || log().contains("what came is not TLS").then_some(()))
+    within(PATIENCE, || log().contains("the received data is not TLS").then_some(()))
         .expect("bytes in the clear are refused");
     put(&mut client, "still");
 }

@@ -190,14 +190,14 @@ impl Job {
     pub fn refuses(self, target: Protocol) -> Option<&'static str> {
         let (speaks, why) = match self {
             Job::Churn | Job::Expire => {
-                (target == Protocol::Zk, "this workload is made of ZooKeeper sessions: --target zk")
+                (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk")
             }
             Job::Mixed | Job::Kube | Job::KubeChurn => (
                 matches!(target, Protocol::Etcd | Protocol::Native),
-                "this workload is made of transactions on revisions: --target etcd or native",
+                "this workload needs transactions on revisions: --target etcd or native",
             ),
             Job::KubeEvents | Job::KubeLists | Job::Renew | Job::Lapse | Job::Vigil => {
-                (target == Protocol::Etcd, "this workload asks what only etcd has: --target etcd")
+                (target == Protocol::Etcd, "this workload needs features of etcd: --target etcd")
             }
             Job::Catalog
             | Job::Register
@@ -206,7 +206,7 @@ impl Job {
             | Job::Fails
             | Job::Leaves
             | Job::Services => {
-                (target == Protocol::Consul, "this workload asks Consul's catalog: --target consul")
+                (target == Protocol::Consul, "this workload needs Consul's catalog: --target consul")
             }
             _ => return None,
         };

@@ -213,7 +213,7 @@ fn a_full_disk_under_the_results_loses_no_figure() {
     }
     let null = Null::start("zk");
     let output = shell(&script(&dir, &null.1)).expect("a shell");
-    expect(&output, 4, &["No space left", "not stored whole"]);
+    expect(&output, 4, &["No space left", "not saved completely"]);
     assert_eq!(json(&output)["samples"], 1000);
 }
 

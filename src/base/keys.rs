@@ -66,7 +66,7 @@ impl FromStr for Listen {
             at => at
                 .parse()
                 .map(Listen::At)
-                .map_err(|_| format!("{at:?} is no ADDRESS:PORT, such as 127.0.0.1:2181, nor off")),
+                .map_err(|_| format!("{at:?} is neither ADDRESS:PORT, such as 127.0.0.1:2181, nor off")),
         }
     }
 }
@@ -103,7 +103,9 @@ impl FromStr for Size {
             _ => 64,
         };
         let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
-        bytes.map(Size).ok_or_else(|| format!("{text:?} is no size such as 500M, 20G or a number of bytes"))
+        bytes
+            .map(Size)
+            .ok_or_else(|| format!("{text:?} is not a size such as 500M, 20G or a number of bytes"))
     }
 }
 

@@ -85,15 +85,16 @@ pub fn lacks(who: Option<&Identity>, right: Right, certified: bool) -> String {
     let key = right.key();
     match who {
         Some(Identity { subject, .. }) if !subject.is_empty() => format!(
-            "{subject} lacks the right to {right}; {key} = [{subject:?}] in the configuration of each node gives it (--{key})"
+            "{subject} lacks the right to {right}; to grant it, set {key} = [{subject:?}] in the configuration of each node \
+             (--{key})"
         ),
         _ if certified => format!(
-            "whoever shows no certificate with a subject lacks the right to {right}; show one (--tls-cert), whose subject \
-             {key} in the configuration of each node names (--{key})"
+            "a client that presents no certificate with a subject lacks the right to {right}; present one (--tls-cert) whose \
+             subject is listed under {key} in the configuration of each node (--{key})"
         ),
         _ => format!(
-            "nobody has the right to {right}; {key} = [\"{ANYBODY}\"] in the configuration of each node gives it to all who \
-             reach this port (--{key})"
+            "no client has the right to {right}; to grant it to all clients of this port, set {key} = [\"{ANYBODY}\"] in the \
+             configuration of each node (--{key})"
         ),
     }
 }
@@ -104,8 +105,8 @@ pub fn lacks_name(who: Option<&Identity>, guard: &str) -> String {
     let named = who.map(|who| &*who.subject).filter(|subject| !subject.is_empty()).unwrap_or(ANYBODY);
     let [key, operate] = [Right::ReadAll, Right::Operate].map(Right::key);
     format!(
-        "{guard}, so this port shows data only to those whom {key} names; set {key} = [{named:?}] in the configuration of each \
-         node (--{key}), and {operate} for those who change the cluster"
+        "{guard}, so this port shows data only to the subjects in {key}; set {key} = [{named:?}] in the configuration of each \
+         node (--{key}), and {operate} for operators"
     )
 }
 

@@ -11,7 +11,7 @@ pub fn span(text: &str) -> Result<Nanos, String> {
 }
 
 fn bad() -> String {
-    "is no span of time such as 10m or 500ms".into()
+    "is not a duration such as 10m or 500ms".into()
 }
 
 /// The same, but accepts zero.

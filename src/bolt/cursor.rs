@@ -56,7 +56,7 @@ impl<'a, S: Source> Cursor<'a, S> {
                 Page::new(page, inline.to_vec()).map_err(|what| cursor.damaged(page, what))?
             }
             (Some(root), Some(_)) => cursor.load(page, root)?,
-            _ => return Err(cursor.damaged(page, "its value is shorter than a bucket's")),
+            _ => return Err(cursor.damaged(page, "its value is too short for a bucket")),
         };
         if !first.is_leaf && first.is_empty() {
             return Err(cursor.damaged(first.id, "it is a branch without elements"));
@@ -127,7 +127,7 @@ impl<'a, S: Source> Cursor<'a, S> {
                 Err(what) => return Err(self.damaged(id, what)),
             };
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
-                return Err(self.damaged(id, "a bucket without pages of its own holds more than values"));
+                return Err(self.damaged(id, "an inline bucket holds something other than values"));
             }
             // The keys of a branch's child lie between the child's own key and the next one.
             let key = &page.bytes[element.key.clone()];
@@ -161,11 +161,13 @@ impl<'a, S: Source> Cursor<'a, S> {
         let mut bytes = vec![0; size as usize];
         self.database.read(id * size, &mut bytes)?;
         let Some(header) = Header::decode(&bytes).filter(|header| header.id == id) else {
-            return Err(self.damaged(id, "it does not know its own number"));
+            return Err(self.damaged(id, "its header has the wrong page number"));
         };
         let overflow = u64::from(header.overflow);
         if overflow >= pages - id {
-            return Err(self.damaged(id, format!("it takes {overflow} pages more, beyond the last one")));
+            return Err(
+                self.damaged(id, format!("its {overflow} overflow pages extend beyond the last page"))
+            );
         }
         if let Some(twice) = (id..=id + overflow).find(|page| !self.seen.mark(*page)) {
             return Err(self.damaged(from, format!("it refers to page {twice}, which is in use elsewhere")));

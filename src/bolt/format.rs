@@ -117,7 +117,7 @@ impl Meta {
         let meta = read().ok_or("it is too short")?;
         // 1 KiB to 16 MiB, the sizes that bbolt tries.
         let is_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
-        if is_size { Ok(meta) } else { Err("its page size is none") }
+        if is_size { Ok(meta) } else { Err("its page size is invalid") }
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -163,6 +163,6 @@ mod tests {
         }
         let mut odd = Vec::new();
         Meta { page_size: 5000, ..meta }.write(&mut odd);
-        assert_eq!(Meta::decode(&odd.try_into().unwrap()), Err("its page size is none"));
+        assert_eq!(Meta::decode(&odd.try_into().unwrap()), Err("its page size is invalid"));
     }
 }

@@ -55,13 +55,12 @@ impl Source for &[u8] {
 pub enum Error {
     #[error("reading {length} bytes at offset {offset} failed: {why}")]
     Read { offset: u64, length: usize, why: io::Error },
-    #[error("this is no data file or snapshot of etcd: {0}")]
+    #[error("this is not an etcd data file or snapshot: {0}")]
     Foreign(String),
-    #[error("the file has {length} bytes, its pages take {wanted}: it was cut off; copy it once more")]
+    #[error("the file has {length} bytes, but its pages need {wanted}: it is truncated; copy it again")]
     Cut { length: u64, wanted: u64 },
     #[error(
-        "the file's bytes do not have the SHA-256 that it ends with: it is damaged; take another snapshot with \
-         `etcdctl snapshot save`"
+        "the file does not match the SHA-256 at its end: it is damaged; take another snapshot with `etcdctl snapshot save`"
     )]
     Sum,
     #[error(

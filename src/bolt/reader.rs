@@ -126,7 +126,11 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
         Err(_) => {
             for size in (10..=24).map(|bits| 1 << bits) {
                 second = read(size)?.and_then(|meta| {
-                    if u64::from(meta.page_size) == size { Ok(meta) } else { Err("it lies elsewhere") }
+                    if u64::from(meta.page_size) == size {
+                        Ok(meta)
+                    } else {
+                        Err("its offset does not match its page size")
+                    }
                 });
                 if second.is_ok() {
                     break;

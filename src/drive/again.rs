@@ -74,7 +74,7 @@ pub fn watch(mut all: Vec<Again>) -> io::Result<Refused> {
         loop {
             let asked = threads::hangup(LOOK);
             if asked && all.is_empty() {
-                tracing::info!("asked to read files again, but this node was given none");
+                tracing::info!("a reload was requested, but this node has no files to reload");
             }
             all.iter_mut().for_each(|again| again.look(asked));
             let why = all.iter().filter_map(|again| again.refused.clone()).collect();

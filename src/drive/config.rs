@@ -18,7 +18,7 @@ use quorate_pipeline::layout::{self, Loop, Pin};
 use quorate_state::ENVELOPE;
 use quorate_tls as tls;
 
-/// What runs the loops.
+/// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
@@ -55,24 +55,24 @@ keys! {
         /// File with the cluster's secret, by which members authenticate each other where their links do not use TLS: 16 bytes or
         /// more, the same on every node (`openssl rand -hex 32`). It is never sent.
         pub peer_secret: PathBuf,
-        /// Also accept members that do not prove the secret: for the time in which it is given to one node after the other.
+        /// Also accept members without the secret, while you introduce it one node at a time.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub peer_secret_optional: bool,
         /// Where the admin door listens [default: 127.0.0.1:7470]
         pub admin: SocketAddr,
-        /// Who may see status, metrics and connections at the admin door: a certificate's subject, as `openssl x509 -noout
-        /// -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default of the three: on
-        /// loopback all clients may do everything; elsewhere they have only /healthz and /readyz]
+        /// A client that may see status, metrics and connections at the admin door: a certificate's subject, as `openssl x509
+        /// -noout -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default without any
+        /// --may-* flag: on loopback all clients may do everything; elsewhere they have only /healthz and /readyz]
         #[arg(value_name = "SUBJECT")]
         pub may_see: Vec<String>,
-        /// Who may change members and transfer leadership. This includes the right to see.
+        /// A client that may change members and transfer leadership. This includes --may-see.
         #[arg(value_name = "SUBJECT")]
         pub may_operate: Vec<String>,
-        /// Who may read all data in snapshots and on the dashboard, whatever permissions it has. This includes the right to see.
+        /// A client that may read all data in snapshots and on the dashboard, regardless of ACLs. This includes --may-see.
         #[arg(value_name = "SUBJECT")]
         pub may_read_all: Vec<String>,
-        /// Whether the dashboard has buttons that change the cluster, for those who have the right [default: only if rights are
-        /// configured, or clients must show a certificate]
+        /// Whether authorised users can change the cluster from the dashboard [default: only if rights are configured, or clients
+        /// must present a certificate]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub admin_write: bool,
         /// PEM file of this node's certificate, followed by intermediates. With it the native and admin doors and the links
@@ -94,7 +94,7 @@ keys! {
         pub cores: usize,
         /// Whether loops are pinned to cores [default: auto, if each loop has its own core]
         pub pin: Pin,
-        /// What runs the loops [default: ring, or poll where io_uring is forbidden]
+        /// The I/O runtime [default: ring, or poll where io_uring is forbidden]
         pub runtime: Runtime,
         /// Whether the leader compacts the native realm's history when it nears its budget [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -103,11 +103,11 @@ keys! {
         pub connections: usize,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
-        /// Milliseconds without a leader until an election [default: 900]
+        /// The election timeout: milliseconds without a leader until an election [default: 900]
         pub patience_ms: u64,
         /// Serve linearizable reads by the leader's clock, without asking the other members. This requires that no node's clock
-        /// runs a third faster than another's, or stops. After a leader's death the others wait until its lease is over. Switch
-        /// it off on a node only after it has been stopped for one patience [default: no]
+        /// runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires. Before
+        /// you switch this off, keep the node stopped for --patience-ms [default: no]
         pub lease_reads: bool,
         /// The log level: error, warn, info, debug or trace [default: info]
         pub log: String,
@@ -189,8 +189,9 @@ impl Args {
             (None, Some(at)) if !at.ip().is_loopback() => Err(bad(
                 "peer-secret",
                 format!(
-                    "{at} can be reached from other hosts, and who passes for a member there can end this cluster; give all \
-                     members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or certificates (--tls-cert)"
+                    "{at} can be reached from other hosts, and an attacker who poses as a member there can destroy this \
+                     cluster; give all members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or \
+                     certificates (--tls-cert)"
                 ),
             )),
             (None, _) => Ok(None),
@@ -212,8 +213,9 @@ impl Args {
                     return Err(bad(right.key(), why));
                 }
                 if tls.is_none() {
-                    let why =
-                        format!("without TLS nobody can prove to be {name:?}; only {ANYBODY} can be named");
+                    let why = format!(
+                        "without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can be named"
+                    );
                     return Err(bad(right.key(), why));
                 }
             }
@@ -226,7 +228,7 @@ impl Args {
     pub fn check(self, online: usize) -> Result<Config, BadConfig> {
         let node = self.node.unwrap_or(1);
         if node == 0 {
-            return Err(bad("node", "0 is nobody; ids go from 1 to 255"));
+            return Err(bad("node", "0 is not a valid id; ids go from 1 to 255"));
         }
         let members = members(self.members.as_deref().unwrap_or_default())?;
         let own = members.iter().find(|(id, _)| id.0 == node).map(|(_, at)| at);
@@ -235,17 +237,14 @@ impl Args {
         }
         let peer = self.peer.or(own.and_then(|at| at.parse().ok()));
         if let (Some(name), None) = (own, peer) {
-            return Err(bad(
-                "peer",
-                format!("{name} does not say at which address to listen; pass ADDRESS:PORT"),
-            ));
+            return Err(bad("peer", format!("{name} is not an address to listen on; pass ADDRESS:PORT")));
         }
         let cluster = self.cluster.as_deref().map(cluster).transpose()?;
         if members.len() > 1 && cluster.is_none() {
             return Err(bad(
                 "cluster",
-                "several members need its name, 32 hexadecimal digits, the same on every node; \
-                 draw one with `openssl rand -hex 16`",
+                "several members need a cluster name of 32 hexadecimal digits, the same on every node; generate one with \
+                 `openssl rand -hex 16`",
             ));
         }
         let admin = self.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
@@ -347,7 +346,7 @@ fn members(typed: &[String]) -> Result<Vec<(NodeId, String)>, BadConfig> {
             return Err(bad("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
         };
         if all.iter().any(|(other, _)| *other == NodeId(id)) {
-            return Err(bad("members", format!("node {id} stands there twice")));
+            return Err(bad("members", format!("node {id} is listed twice")));
         }
         all.push((NodeId(id), at));
     }

@@ -578,7 +578,7 @@ fn disk_requests_are_executed_and_failures_are_reported() {
         has(&format!("read {} {:x}", 1 << 20, quorate_base::sum::crc32c(&vec![0; 1 << 20])));
         (1..=16).for_each(|token| has(&format!("written {token}")));
         has(&format!("read {} {:x}", whole.len(), quorate_base::sum::crc32c(&whole)));
-        has("read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were moved");
+        has("read of segment-00001 at offset 1048576 failed: only 0 of 4096 bytes were transferred");
         has("read of snapshot-00000000000000000009 at offset 0 failed");
         has("write of snapshot-00000000000000000009 at offset 0 failed");
         has("removed");
@@ -587,6 +587,8 @@ fn disk_requests_are_executed_and_failures_are_reported() {
             |of: &Block| format!("read 4096 {:x}", quorate_base::sum::crc32c(&of.padded()[4096..8192]));
         has(&page(&blocks[0]));
         has(&page(&blocks[1]));
-        has("read of snapshot-00000000000000000003 at offset 8192 failed: only 0 of 4096 bytes were moved");
+        has(
+            "read of snapshot-00000000000000000003 at offset 8192 failed: only 0 of 4096 bytes were transferred",
+        );
     }
 }

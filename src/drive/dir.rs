@@ -49,8 +49,8 @@ pub enum DirError {
     #[error("cannot open data directory {dir}: {why}; check --data and its owner", dir = .dir.display())]
     Open { dir: PathBuf, why: io::Error },
     #[error(
-        "the file system of {dir} does not take O_DIRECT writes ({why}); \
-         pass a --data on ext4, xfs or btrfs, not on a network or overlay file system",
+        "the file system of {dir} does not support O_DIRECT writes ({why}); pass a --data on ext4, xfs or btrfs, not on a \
+         network or overlay file system",
         dir = .dir.display()
     )]
     NoDirect { dir: PathBuf, why: io::Error },

@@ -582,7 +582,7 @@ impl Disk for Executor {
 }
 
 fn check(moved: usize, wanted: usize) -> io::Result<()> {
-    let short = || io::Error::other(format!("only {moved} of {wanted} bytes were moved"));
+    let short = || io::Error::other(format!("only {moved} of {wanted} bytes were transferred"));
     if moved == wanted { Ok(()) } else { Err(short()) }
 }
 

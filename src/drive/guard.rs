@@ -118,7 +118,7 @@ impl<S: Station> Guard<S> {
             let taken = talk.session.read_tls(&mut bytes).map_err(|_| None);
             let read = taken.and_then(|_| talk.session.process_new_packets().map_err(Some));
             if let Err(why) = read {
-                let why = why.map_or("more came than fits".into(), |why| tls::words(&why));
+                let why = why.map_or("the TLS receive buffer is full".into(), |why| tls::words(&why));
                 return self.fail(now, conn, &why, ports);
             }
             let greeted = talk.stage.is_early() && !talk.session.is_handshaking();
@@ -182,7 +182,7 @@ impl<S: Station> Guard<S> {
             Stage::Accepted { at: Listener::PEERS, from } => {
                 if let Some(more) = tls.repeats.say(now, "unproven", (from.ip(), sum::hash64(why.as_bytes())))
                 {
-                    tracing::warn!(%from, why, more, "a peer could not prove itself");
+                    tracing::warn!(%from, why, more, "a peer failed to authenticate");
                 }
             }
             Stage::Accepted { at, from } => {
@@ -191,7 +191,7 @@ impl<S: Station> Guard<S> {
             }
             Stage::Dialled { token } => {
                 if let Some(more) = tls.repeats.say(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0)) {
-                    tracing::warn!(why, more, "no TLS with a peer that was dialled");
+                    tracing::warn!(why, more, "the TLS handshake with a dialled peer failed");
                 }
                 self.tell(now, NetEvent::DialFailed { token, why: Ended::Broken }, ports);
             }
@@ -245,7 +245,7 @@ impl<S: Station> Guard<S> {
         let revoked = peers
             .filter(|talk| talk.session.peer_certificates().is_some_and(|shown| trust.has_revoked(shown)));
         for conn in revoked.map(|talk| talk.conn).collect::<Vec<_>>() {
-            tracing::warn!("a link to a peer is ended: its certificate has been revoked");
+            tracing::warn!("closing a link to a peer: its certificate has been revoked");
             self.fail(now, conn, "its certificate has been revoked", ports);
         }
     }
@@ -259,7 +259,7 @@ impl<S: Station> Guard<S> {
             }
             tls.due.pop_front();
             if find(&mut tls.talks, conn).is_some_and(|talk| talk.stage != Stage::Open) {
-                self.fail(now, conn, "it took too long", ports);
+                self.fail(now, conn, "the handshake timed out", ports);
             }
         }
         Nanos::MAX
@@ -279,7 +279,7 @@ impl<S: Station> Station for Guard<S> {
                         tls.seat(now, conn, session.into(), Stage::Accepted { at, from });
                         let oldest = if at == Listener::PEERS { tls.strangers.come(now, conn) } else { None };
                         if let Some(oldest) = oldest {
-                            self.fail(now, oldest, "too many others came before it did", ports);
+                            self.fail(now, oldest, "too many handshakes are pending", ports);
                         }
                     }
                     Err(_) => ports.close(conn), // Not expected: the configuration was tested at the start.

@@ -48,8 +48,8 @@ impl Keys {
         papers.check()?;
         if config.members.len() > 1 && !papers.nodes().contains(&config.node) {
             let why = format!(
-                "peers will not take it for node {}: it lacks the name {}; have one issued with it among its subject \
-                 alternative names (DNS), written out: a wildcard names no node",
+                "peers will not accept it for node {}: it lacks the name {}; issue a certificate with exactly this subject \
+                 alternative name (DNS): a wildcard names no node",
                 config.node,
                 tls::node_name(config.node)
             );

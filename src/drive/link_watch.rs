@@ -49,7 +49,7 @@ impl LinkWatch {
             let is_silent = socket::unanswered_ms(fd).is_some_and(|ms| u64::from(ms) >= since_ms);
             *silent = if is_silent { *silent + 1 } else { 0 };
             if *silent >= SILENT_MAX {
-                tracing::debug!(fd = fd.as_raw_fd(), "nothing is acknowledged on a link any more");
+                tracing::debug!(fd = fd.as_raw_fd(), "closing a link that the peer no longer acknowledges");
                 socket::cut(fd);
             }
             *silent < SILENT_MAX

@@ -63,7 +63,7 @@ pub fn use_huge_pages() {
         again.arg0(own);
     }
     let why = again.args(args).env(name, value).exec();
-    eprintln!("quorate: goes on without huge pages: cannot start itself again: {why}");
+    eprintln!("quorate: continuing without huge pages: cannot re-execute the binary: {why}");
 }
 
 /// Starts the thread that touches the heap's new memory. `heed` wakes it.

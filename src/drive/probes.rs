@@ -34,7 +34,9 @@ pub fn start(probe: Probe) {
         let started = std::thread::Builder::new().name("probe".into()).stack_size(STACK).spawn(work);
         match started {
             Ok(_) => queue.threads += 1,
-            Err(why) => tracing::warn!("no thread for a check, which waits for another: {why}"),
+            Err(why) => {
+                tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {why}")
+            }
         }
     }
 }
@@ -123,7 +125,9 @@ fn connect(place: &Place, reach: &Reach, left: Duration) -> Result<Line, (String
     let mut last = (format!("dial {kind}: {host} has no address"), false);
     for to in all {
         if !reach.allows(to.ip()) {
-            last.0 = format!("dial {kind} {to}: a check that another host has registered may not go there");
+            last.0 = format!(
+                "dial {kind} {to}: a check that another host has registered may not connect to this address"
+            );
             continue;
         }
         let connected = match is_udp {

@@ -39,7 +39,7 @@ pub fn ask(whom: &Whom<'_>, question: &Question, patience: Duration) -> io::Resu
         if let Some(doubt) = heard.strip_prefix(DOUBT).filter(|_| count > 0) {
             let Some(doubt) = doubt.first_chunk() else { continue };
             if whom.secrets.is_none() && *question == Question::Members {
-                let why = "it answers only who has the cluster's secret: name its file as peer-secret";
+                let why = "it requires the cluster's secret: name its file as peer-secret";
                 return Err(io::Error::other(why));
             }
             socket.write_all(&question.show(whom.node, doubt, whom.secrets, whom.key))?;
@@ -50,10 +50,10 @@ pub fn ask(whom: &Whom<'_>, question: &Question, patience: Duration) -> io::Resu
             Some(answer) => return Ok(answer.to_vec()),
             None if count == 0 => {
                 return Err(io::Error::other(
-                    "it hangs up on this node; check the certificates, or the secret",
+                    "it closed the connection; check the certificates, or the secret",
                 ));
             }
-            None if heard.len() > ANSWER_MAX => return Err(io::Error::other("its answer does not end")),
+            None if heard.len() > ANSWER_MAX => return Err(io::Error::other("its response is too long")),
             None => {}
         }
     }

@@ -39,7 +39,7 @@ impl Round {
         counters.long_rounds.add(1);
         if let Some(more) = self.repeats.say(now, "long", ()) {
             let (ms, doing) = (took.as_millis(), station.doing());
-            tracing::warn!(more, "a loop saw nothing of the world for {ms} ms: {doing}");
+            tracing::warn!(more, "a loop did not poll for I/O for {ms} ms: {doing}");
         }
     }
 }

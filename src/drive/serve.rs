@@ -332,14 +332,14 @@ fn tell(config: &Config, opened: &Opened) {
     );
     if let Some(cut) = report.cut {
         tracing::warn!(
-            "the log was ended behind batch {}: {} slots above had not been acknowledged",
+            "the log was truncated after batch {}: {} slots above had not been acknowledged",
             cut.after,
             cut.slots
         );
     }
     if !report.unknown.is_empty() || report.frames_healed > 0 {
         tracing::warn!(
-            "damage: {} batches wait for a peer's copy, {} frames were healed",
+            "damage: {} batches wait for a peer's copy, {} frames were repaired",
             report.unknown.len(),
             report.frames_healed
         );
@@ -366,8 +366,8 @@ fn tell_key(replica: &Replica, key: Option<&DirKey>) {
     let (me, own) = (replica.voice(), key.map(DirKey::fingerprint));
     if replica.keys().iter().any(|(member, key)| *member == me && Some(*key) != own) {
         tracing::error!(
-            "the configuration records another key for this data directory, so other members will not listen to this node: put its file \
-             `key` back from a copy, or format a new directory and replace the member"
+            "the configuration records another key for this data directory, so other members will reject this node: restore \
+             its file `key` from a copy, or format a new directory and replace the member"
         );
     }
 }

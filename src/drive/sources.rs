@@ -33,7 +33,8 @@ pub fn of_edge(lane: usize, edge: &Edge) -> Source {
 pub fn of_order(order: &Order) -> Source {
     let latencies: [(&str, Published); 3] = order.latencies();
     Box::new(move |text: &mut Text| {
-        let help = "What a batch waits for: the leader's commit, this node's disk, this node's apply.";
+        let help =
+            "Time that a batch waits for the leader's commit, this node's disk and this node's apply stage.";
         latencies
             .iter()
             .for_each(|(stage, latency)| text.latency("stage", help, &[("stage", stage)], latency));
@@ -64,7 +65,7 @@ pub fn of_lanes(lanes: Vec<(String, Depth)>) -> Source {
         for (name, depth) in &lanes {
             let (held, bound) = depth();
             text.gauge("lane_parcels", "Parcels that wait in a lane.", &[("lane", name)], held);
-            text.gauge("lane_parcels_max", "Parcels that a lane holds.", &[("lane", name)], bound);
+            text.gauge("lane_parcels_max", "Capacity of a lane, in parcels.", &[("lane", name)], bound);
         }
     })
 }
@@ -105,10 +106,10 @@ fn process(text: &mut Text) {
     let field = |nth: usize| fields.get(nth).copied().unwrap_or(0);
     // After the process' name: state is field 1, user and system ticks are 12 and 13, resident pages 22.
     let resident = field(22) * quorate_base::PAGE as u64;
-    text.foreign("process_resident_memory_bytes", "Memory that the process has.", resident);
+    text.foreign("process_resident_memory_bytes", "Resident memory of the process.", resident);
     let ticks = (field(12) + field(13)) as f64 / 100.0;
     text.foreign("process_cpu_seconds", "Processor time that the process has used.", ticks);
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     text.foreign("process_open_fds", "Files and sockets that the process has open.", files);
-    text.foreign("process_max_fds", "Files and sockets that it may have open.", files_max());
+    text.foreign("process_max_fds", "Limit of open files and sockets.", files_max());
 }

@@ -30,9 +30,9 @@ pub enum StartError {
          run with a seccomp profile that allows io_uring_setup, io_uring_enter and io_uring_register"
     )]
     RingFiltered { why: io::Error },
-    #[error("Linux {have} lacks what the loop needs of io_uring ({why}); Linux 6.0 or newer has it")]
+    #[error("Linux {have} lacks required io_uring features ({why}); Linux 6.0 or newer has them")]
     RingOld { have: String, why: io::Error },
-    #[error("no ring can be made: {why}; see the kernel's log")]
+    #[error("cannot create an io_uring: {why}; see the kernel's log")]
     Ring { why: io::Error },
     #[error(
         "io_uring needs {need_kib} KiB of locked memory for {loops} loops, the limit is {have_kib}; raise it with \
@@ -40,8 +40,7 @@ pub enum StartError {
     )]
     Memlock { loops: usize, have_kib: u64, need_kib: u64 },
     #[error(
-        "port {at} of the {door} door is taken; see who has it with `ss -lntup sport = :{}`, \
-         or pass another --{door}", .at.port()
+        "port {at} of the {door} door is taken; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .at.port()
     )]
     PortTaken { door: &'static str, at: SocketAddr },
     #[error("the {door} door cannot listen at {at}: {why}; pass another --{door}")]
@@ -52,11 +51,11 @@ pub enum StartError {
     Journal { dir: String, why: OpenError },
     #[error("{0}; check the device, then start again")]
     Disk(#[from] DiskFault),
-    #[error("cannot ask the file system of {dir} for room: {why}")]
+    #[error("cannot determine the free space of {dir}: {why}")]
     Volume { dir: String, why: io::Error },
     #[error(
-        "{dir} may take {have} MiB, an empty node needs {needs}: pass --disk {needs}M or more, on a file system that \
-         has as much free"
+        "{dir} is limited to {have} MiB, but an empty node needs {needs}: pass --disk {needs}M or more, on a file system with \
+         that much free space"
     )]
     TooSmall { dir: String, have: u64, needs: u64 },
     #[error(
@@ -125,7 +124,9 @@ pub fn check(config: &Config) -> Result<Runtime, StartError> {
         None => match check_ring(config.loops.len()) {
             Ok(()) => Runtime::Ring,
             Err(why) => {
-                tracing::warn!("{why}. Without it epoll and threads do the work, for more CPU per write");
+                tracing::warn!(
+                    "{why}. The node uses epoll and threads instead, which takes more CPU per write"
+                );
                 Runtime::Poll
             }
         },
@@ -138,8 +139,8 @@ pub fn check(config: &Config) -> Result<Runtime, StartError> {
     let wanted = files_wanted(config);
     if hard < wanted {
         tracing::warn!(
-            "at most {hard} files may be open, so this node takes fewer clients than it should; raise it with `ulimit -Hn {wanted}` \
-             (LimitNOFILE= in a systemd unit) or lower --connections"
+            "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
+             `ulimit -Hn {wanted}` (LimitNOFILE= in a systemd unit) or lower --connections"
         );
     }
     if let Some(name) = slow_clock() {
@@ -262,7 +263,7 @@ fn bind_or_yield(
     match bind(door, at, TcpListener::bind) {
         Err(StartError::PortTaken { .. }) if config.unasked.contains(&at) => {
             tracing::warn!(
-                "there is no {door} door here: {at} is taken; pass --{door} ADDRESS:PORT to have one"
+                "starting without the {door} door: {at} is taken; pass --{door} ADDRESS:PORT to enable it"
             );
             Ok(None)
         }

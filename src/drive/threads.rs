@@ -74,7 +74,7 @@ impl Threads {
         std::thread::spawn(move || {
             // Each loop that ends sends another TERM, so only an INT counts here.
             while next_signal() == libc::SIGTERM {}
-            tracing::warn!("interrupted again: leaving at once");
+            tracing::warn!("interrupted again: exiting at once");
             std::process::exit(130);
         });
         let mut result = Ok(());

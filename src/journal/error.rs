@@ -17,14 +17,14 @@ pub enum OpenError {
     NotFormatted,
 
     #[error(
-        "super is missing but {file} is there: part of a data directory is lost; restore super from where it \
-         went, or replace this member by a new one"
+        "super is missing but {file} exists: part of the data directory is lost; restore super, or replace this member by a \
+         new one"
     )]
     SuperMissing { file: File },
 
     #[error(
-        "super is all zeros: formatting was interrupted; nothing was ever promised from here, so empty the \
-         directory and run `quorate format` again"
+        "super is all zeros: formatting was interrupted; this node has never voted, so empty the directory and run `quorate \
+         format` again"
     )]
     Unfinished,
 
@@ -65,14 +65,13 @@ pub enum OpenError {
     Truncated { file: File, have: u64, need: u64 },
 
     #[error(
-        "super is damaged at offset {offset}: {why}; what this node promised cannot be known: replace this \
-         member by a new one"
+        "super is damaged at offset {offset}: {why}; this node's promises are lost: replace this member by a new one"
     )]
     SuperDamaged { offset: u64, why: &'static str },
 
     #[error(
-        "super is older than {file} at offset {offset}: an old copy was put back, or its writes were lost; what \
-         this node promised cannot be known: replace this member by a new one"
+        "super is older than {file} at offset {offset}: an old copy was restored, or its writes were lost; this node's \
+         promises are lost: replace this member by a new one"
     )]
     RolledBack { file: File, offset: u64 },
 
@@ -83,10 +82,10 @@ pub enum OpenError {
     Lost { index: Index, file: File, offset: u64 },
 
     #[error(
-        "the snapshot is of a build whose snapshots could not be restored; save it again from a newer one"
+        "the snapshot comes from a build that did not support restoring; save it again from a newer build"
     )]
     OldSnapshot,
 
-    #[error("the log's sizes make no sense: {0}; correct them and format again")]
+    #[error("the log's sizes are invalid: {0}; correct them and format again")]
     Params(&'static str),
 }

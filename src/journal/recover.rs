@@ -490,7 +490,7 @@ impl Log {
                 operation: "read",
                 file,
                 offset: place.body_offset(),
-                reason: format!("batch {index} was whole a moment ago and now fails its checksum"),
+                reason: format!("batch {index} was intact a moment ago and now fails its checksum"),
             })?;
             total += batch.block().len();
             batches.push(batch);

@@ -36,7 +36,7 @@ pub struct Trailer {
 /// Why a snapshot file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSnapshot {
-    #[error("{0} has no intact end: it was never finished, or its last page is damaged")]
+    #[error("{0} has no intact trailer: it was never finished, or its last page is damaged")]
     Unsealed(File),
     #[error("{file} is damaged: {what}; another copy must come from a peer")]
     Damaged { file: File, what: &'static str },
@@ -210,7 +210,7 @@ fn end(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<(Traile
     media.read(file, trailer.seal_offset(), seal.bytes_mut())?;
     let seal = seal.bytes()[..trailer.seal_length as usize].to_vec();
     if sum::hash128(&seal) != trailer.seal {
-        return Err(damaged("its seal does not have the hash that it was sealed with"));
+        return Err(damaged("its seal does not match the recorded hash"));
     }
     Ok((trailer, seal))
 }
@@ -252,7 +252,7 @@ pub fn check_file(
         at += count as u64;
     }
     if hasher.digest() != trailer.data {
-        let what = "its data do not have the hash that they were sealed with";
+        let what = "its data do not match the recorded hash";
         return Err(BadSnapshot::Damaged { file, what });
     }
     Ok(Checked { trailer, seal })

@@ -97,9 +97,9 @@ pub enum Damaged {
     Misplaced { number: u64 },
     #[error("chunk {number} of the snapshot: {source}")]
     Order { number: u64, source: OutOfOrder },
-    #[error("chunk {number} of the snapshot does not hold what its head says")]
+    #[error("chunk {number} of the snapshot does not match its header")]
     Shape { number: u64 },
-    #[error("table {table} of realm {realm} has another count or digest than the snapshot says")]
+    #[error("table {table} of realm {realm} does not match the count or digest in the snapshot")]
     Digest { realm: u8, table: u8 },
     #[error("the snapshot ends before its closing chunk")]
     Short,

@@ -109,7 +109,13 @@ impl Papers {
         verify(&self.chain[0], &self.chain[1..], trust.roots(), UnixTime::now()).map_err(|why| {
             let ca = self.paths.ca.as_deref().unwrap_or(Path::new("")).display();
             let why = words(&why);
-            bad(&self.paths.cert, format!("not good by the authority in {ca}: {why}; have it issue another"))
+            bad(
+                &self.paths.cert,
+                format!(
+                    "verification against the authority in {ca} failed: {why}; have that authority issue \
+                a new certificate"
+                ),
+            )
         })
     }
 
@@ -239,8 +245,8 @@ pub fn words(why: &Error) -> String {
         Error::InvalidCertificate(Certificate::UnknownIssuer) => "another authority has issued it".into(),
         Error::InvalidCertificate(Certificate::Revoked) => "the certificate has been revoked".into(),
         Error::General(why) => why.clone(),
-        Error::NoCertificatesPresented => "no certificate was shown".into(),
-        Error::InvalidMessage(_) => format!("what came is not TLS ({why})"),
+        Error::NoCertificatesPresented => "no certificate was presented".into(),
+        Error::InvalidMessage(_) => format!("the received data is not TLS ({why})"),
         why => why.to_string(),
     }
 }

@@ -71,7 +71,10 @@ impl Read for Socket {
                 }
             }
             if session.read_tls(stream)? == 0 && session.is_handshaking() {
-                return Err(io::Error::new(ErrorKind::UnexpectedEof, "it hung up during the TLS handshake"));
+                return Err(io::Error::new(
+                    ErrorKind::UnexpectedEof,
+                    "it closed the connection during the TLS handshake",
+                ));
             }
             if let Err(why) = session.process_new_packets() {
                 let _ = session.write_tls(stream); // Sends the alert.

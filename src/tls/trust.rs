@@ -37,7 +37,7 @@ impl Names {
             Names::Node => (!by().nodes.is_empty(), "the certificate names no node, such as node-1.quorate"),
             Names::Common(names) => (
                 by().common_name().is_some_and(|name| names.contains(&name)),
-                "the certificate's common name is none of those that are allowed",
+                "the certificate's common name is not allowed",
             ),
             Names::Hosts(hosts) => (
                 hosts.iter().any(|host| by().is_of(host)),
@@ -65,7 +65,7 @@ impl Trust {
         let (authorities, mut roots) = (certificates(ca)?, RootCertStore::empty());
         for certificate in &authorities {
             let added = roots.add(certificate.clone());
-            added.map_err(|e| bad(ca, format!("no authority's certificate: {e}")))?;
+            added.map_err(|e| bad(ca, format!("not a valid CA certificate: {e}")))?;
         }
         let roots = Arc::new(roots);
         let revoked = crl.map(|file| lists(file, ca, &roots).map(|lists| (file.to_owned(), lists)));

@@ -71,7 +71,7 @@ fn etcd(args: Args) -> Result<(), String> {
     });
     let bytes = bytes.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
     println!(
-        "{}: {bytes} bytes, whole by their checksum; `etcdutl snapshot restore` makes a cluster of it",
+        "{}: {bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`",
         path.display()
     );
     Ok(())
@@ -98,12 +98,12 @@ impl Caller {
             Socket::new(stream, host_of(&endpoint), tls.as_ref())
         };
         let socket = open()
-            .map_err(|why| format!("{endpoint}: {why}; check --endpoint, and whether it wants --tls-ca"))?;
+            .map_err(|why| format!("{endpoint}: {why}; check --endpoint, and whether it needs --tls-ca"))?;
         let mut caller = Caller { socket, grpc: Grpc::default(), endpoint };
         let hello = caller.grpc.connect();
         caller.send(&hello)?;
         if let Some(user) = &args.user {
-            let (name, password) = user.split_once(':').ok_or("--user: a name, a colon, the password")?;
+            let (name, password) = user.split_once(':').ok_or("--user must be NAME:PASSWORD")?;
             let mut request = Vec::new();
             put_bytes(&mut request, 1, name.as_bytes());
             put_bytes(&mut request, 2, password.as_bytes());
@@ -136,7 +136,7 @@ impl Caller {
             let at = |why: &dyn std::fmt::Display| format!("{}: {why}; try again", self.endpoint);
             let count = self.socket.read(&mut part).map_err(|why| at(&why))?;
             if count == 0 {
-                return Err(at(&"it hung up"));
+                return Err(at(&"it closed the connection"));
             }
             for heard in self.grpc.hear(&part[..count], &mut out).map_err(|why| at(&why))? {
                 match heard {
@@ -168,7 +168,10 @@ impl Caller {
             Ok(())
         })?;
         if last != sum.finish().as_ref() {
-            return Err(format!("what {} sent does not fit its checksum; try again", self.endpoint));
+            return Err(format!(
+                "the snapshot from {} does not match its checksum; try again",
+                self.endpoint
+            ));
         }
         out.sync_all().map_err(at)?;
         Ok(length)

@@ -30,7 +30,7 @@ pub fn ask<'p>(
     let asked: Vec<_> = places.map(ask).collect();
     asked
         .into_iter()
-        .map(|thread| thread.join().map_err(|_| "a thread that asks panicked".to_owned()))
+        .map(|thread| thread.join().map_err(|_| "a request thread panicked".to_owned()))
         .collect()
 }
 
@@ -47,7 +47,8 @@ pub fn cluster_of(config: &Config) -> Result<ClusterId, String> {
     let others = || config.members.iter().filter(|(id, _)| *id != config.node).map(|(_, at)| at.as_str());
     if config.tls.is_some() || others().next().is_none() {
         return Err(
-            "cluster: a node that joins needs its name; `quorate status --json` of a member shows it".into(),
+            "cluster: a joining node needs the cluster's name; `quorate status --json` of a member shows it"
+                .into(),
         );
     }
     let mut said = Vec::new();
@@ -57,5 +58,5 @@ pub fn cluster_of(config: &Config) -> Result<ClusterId, String> {
             Err(why) => said.push(format!("{place}: {why}")),
         }
     }
-    Err(format!("cluster: no member says its name, so pass --cluster: {}", said.join("; ")))
+    Err(format!("cluster: no member returned the cluster's name, so pass --cluster: {}", said.join("; ")))
 }

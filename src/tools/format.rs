@@ -32,7 +32,7 @@ pub fn run(args: Args) -> Result<(), String> {
     let (mut config, _) =
         zoo_cfg::checked(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
     if args.once && serve::has_owner(&mut config)? {
-        println!("{} is that of node {} already", config.data.display(), config.node);
+        println!("{} is already formatted for node {}", config.data.display(), config.node);
         return Ok(());
     }
     if args.join && config.cluster.is_none() {
@@ -43,7 +43,7 @@ pub fn run(args: Args) -> Result<(), String> {
     println!("this is its incarnation {incarnation}");
     if args.join {
         println!(
-            "start it, then ask the leader's admin door: POST /member/{}?address=ADDRESS:PORT&incarnation={incarnation}",
+            "start it, then send this to the leader's admin door: POST /member/{}?address=ADDRESS:PORT&incarnation={incarnation}",
             config.node
         );
     }

@@ -56,7 +56,7 @@ pub fn open(
     }
     let head = String::from_utf8_lossy(&head);
     let code = head.strip_prefix("HTTP/1.").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
-    let code = code.ok_or_else(|| io::Error::other("whoever listens there does not speak HTTP"))?;
+    let code = code.ok_or_else(|| io::Error::other("the response is not HTTP"))?;
     let mut fields = head.lines().filter_map(|line| line.split_once(':'));
     let length = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let length = length.and_then(|(_, text)| text.trim().parse().ok());

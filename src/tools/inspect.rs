@@ -60,13 +60,13 @@ fn describe(media: &mut impl Media, every: bool, out: &mut String) -> Result<boo
     let report = &found.report;
     if let Some(cut) = report.cut {
         let why = if cut.unproven { "unproven: the only voter" } else { "torn by power loss" };
-        line(out, format_args!("opening would end the log behind batch {} ({why})", cut.after));
+        line(out, format_args!("opening would truncate the log after batch {} ({why})", cut.after));
     }
     sound &= report.unknown.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
     line(
         out,
         format_args!(
-            "{} batches whole, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
+            "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
             report.present,
             report.unknown.len(),
             report.bad_frames,
@@ -80,7 +80,7 @@ fn describe(media: &mut impl Media, every: bool, out: &mut String) -> Result<boo
 
 fn copy_text(copy: &Result<Super, BadCopy>) -> String {
     match copy {
-        Ok(sup) => format!("generation {}, era {} behind batch {}", sup.generation, sup.era, sup.after),
+        Ok(sup) => format!("generation {}, era {} after batch {}", sup.generation, sup.era, sup.after),
         Err(BadCopy::Blank) => "never written".into(),
         Err(BadCopy::Strange) => "not a superblock".into(),
         Err(BadCopy::Damaged) => "damaged".into(),
@@ -185,7 +185,7 @@ mod tests {
         let (mut disk, mut text) = (sample(), String::new());
         assert_eq!(describe(&mut disk, true, &mut text), Ok(true));
         for part in
-            ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches whole, 0 unknown"]
+            ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches intact, 0 unknown"]
         {
             assert!(text.contains(part), "no `{part}` in\n{text}");
         }

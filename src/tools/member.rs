@@ -72,7 +72,7 @@ pub fn run(args: &Args) -> Result<(), String> {
 }
 
 fn stranger(id: u8) -> String {
-    format!("node {id} is no member; `quorate member list` shows them")
+    format!("node {id} is not a member; `quorate member list` shows the members")
 }
 
 fn member(leader: &Said, id: u8) -> Option<Value> {

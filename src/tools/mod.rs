@@ -69,11 +69,11 @@ enum Command {
     Keys(keys::Command),
     /// Show all members and their problems, as one of them sees the cluster; exit status 3 if there are warnings.
     Status(status::Args),
-    /// Show where slow writes have waited: for which disk, which node, or what else.
+    /// Show which disk, node or queue delayed slow writes.
     Trace(trace::Args),
-    /// Show the same live, with operations and their latency. If the member that it asks dies, it asks another one.
+    /// Show the cluster's status, throughput and latency live. Switches to another member if its node fails.
     Top(top::Args),
-    /// Check that this host has what a node needs, and say what to do; exit status as of `status`.
+    /// Check that this host can run a node, and suggest remedies. The exit status is the same as for `status`.
     Doctor(Box<doctor::Args>),
     /// List, add, promote and remove members.
     Member(member::Args),
@@ -84,7 +84,7 @@ enum Command {
     /// Examine a node's log.
     #[command(subcommand)]
     Log(Log),
-    /// Print the file with which a shell completes these commands.
+    /// Print a shell completion script.
     #[command(after_help = manual::COMPLETIONS)]
     Completions(manual::Completions),
     /// Write the manual's pages, one for each command.

@@ -96,7 +96,7 @@ impl Nodes {
         let asked: Vec<_> = self.doors()?.into_iter().map(ask).collect();
         asked
             .into_iter()
-            .map(|thread| thread.join().map_err(|_| "a thread that asks panicked".into()))
+            .map(|thread| thread.join().map_err(|_| "a request thread panicked".into()))
             .collect()
     }
 
@@ -170,7 +170,7 @@ impl Nodes {
             }
             if begin.elapsed() > SETTLES {
                 return Err(format!(
-                    "{what} was accepted, and is not there after {SETTLES:?}; see `quorate status`"
+                    "{what} was accepted, but has not taken effect after {SETTLES:?}; see `quorate status`"
                 ));
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -206,7 +206,9 @@ fn page(door: &Door, path: &str, key: &str) -> Result<Value, String> {
         (_, Some(value)) if value["error"].is_string() => {
             Err(format!("{at}: {}", value["error"].as_str().unwrap_or_default()))
         }
-        _ => Err(format!("{at} answers, but it is no quorate admin door; check --admin (usually port 7470)")),
+        _ => Err(format!(
+            "{at} answers, but it is not a quorate admin door; check --admin (usually port 7470)"
+        )),
     }
 }
 
@@ -214,7 +216,7 @@ pub fn unreached(at: SocketAddr, why: &std::io::Error) -> String {
     match why.kind() {
         std::io::ErrorKind::InvalidData => format!("{at}: no TLS: {why}; check --tls-ca and --tls-cert"),
         _ => format!(
-            "{at} does not answer: {why}; check --admin, whether the node runs, and whether it wants --tls-ca"
+            "{at} does not answer: {why}; check --admin, whether the node runs, and whether it needs --tls-ca"
         ),
     }
 }

@@ -59,16 +59,15 @@ fn again(args: &Args, at_start: &Config) -> Result<Rights, String> {
     let (config, _) = args.checked()?;
     // On loopback all clients have all rights by default. That must not apply to a door that still listens elsewhere.
     if (config.admin, &config.tls) != (at_start.admin, &at_start.tls) {
-        return Err("the configuration has another address or other certificates for the admin door than the running node; \
-                    start it again, and rights there are as the file says, too"
+        return Err("the configuration changes the address or certificates of the admin door; restart the node to apply these \
+            and the new rights"
             .into());
     }
     if let Some(levels) = LEVELS.get() {
         levels.reload(targets(config.log)).map_err(|why| why.to_string())?;
     }
     tracing::info!(
-        "the configuration was read again: rights at the admin door and the log's level are as it says, all else from the next \
-         start on"
+        "the configuration was read again: admin rights and the log level apply now, all other settings after a restart"
     );
     Ok(config.rights)
 }

@@ -70,12 +70,12 @@ pub fn headline(cluster: &Value) -> String {
     let has = |grade: &str| list(&cluster["findings"]).any(|finding| finding["grade"] == grade);
     let state = match (has("bad"), has("warning")) {
         (true, _) => ". Clients are affected.",
-        (false, true) => ", and something wants to be looked after.",
+        (false, true) => ", and the cluster needs attention.",
         (false, false) => ", and all is well.",
     };
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
     let [epoch, commit, asked] = ["epoch", "commit", "asked"].map(|key| &cluster[key]);
-    format!("{lead}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as node {asked} finds it.\n")
+    format!("{lead}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node {asked}.\n")
 }
 
 pub fn members(cluster: &Value) -> String {

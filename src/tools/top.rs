@@ -46,9 +46,9 @@ pub fn run(mut args: Args) -> Result<(), String> {
         let seen = args.nodes.overview();
         let shown = match (&screen, &seen) {
             (Some(screen), Ok(cluster)) => screen.draw(&page(cluster)),
-            (Some(screen), Err(why)) => screen.draw(&format!("Nobody answers; asking on.\n\n{why}\n")),
+            (Some(screen), Err(why)) => screen.draw(&format!("No node responds; retrying.\n\n{why}\n")),
             (None, Ok(cluster)) => show(cluster, args.json),
-            (None, Err(why)) => writeln!(io::stderr(), "quorate: {why}; asking on"),
+            (None, Err(why)) => writeln!(io::stderr(), "quorate: {why}; retrying"),
         };
         if shown.is_err() {
             return Ok(()); // The reader of the output has gone.
@@ -83,7 +83,7 @@ fn operations(cluster: &Value) -> String {
     };
     let rows: Vec<_> = list(&cluster["operations"]).map(row).collect();
     if rows.is_empty() {
-        return "No client has asked anything in the last ten seconds.\n".into();
+        return "No client requests in the last ten seconds.\n".into();
     }
     table(&["door", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">worst ms"], &rows)
 }

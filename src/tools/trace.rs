@@ -54,7 +54,7 @@ pub fn run(args: &Args) -> Result<(), String> {
         }
         match said["batches"].as_array() {
             _ if args.json => println!("{said:#}"),
-            Some(batches) if batches.is_empty() => println!("no leader remembers a batch of that time"),
+            Some(batches) if batches.is_empty() => println!("no leader has recorded a batch for that time"),
             batches => batches.into_iter().flatten().for_each(|batch| print!("{}", account(batch))),
         }
         return Ok(());
@@ -84,7 +84,7 @@ fn account(batch: &Value) -> String {
     let step = match longest["step"].as_str().unwrap_or_default() {
         "queue" => "behind earlier batches".to_owned(),
         "disk" => format!("for the disk of node {}, which leads", longest["node"]),
-        "follower" => format!("for the word of node {}", longest["node"]),
+        "follower" => format!("for the acknowledgement of node {}", longest["node"]),
         _ => "to be applied".to_owned(),
     };
     let mut text = format!(
@@ -103,7 +103,7 @@ fn account(batch: &Value) -> String {
     for member in batch["members"].as_array().into_iter().flatten() {
         let _ = writeln!(
             text,
-            "    node {} from when it came: disk {}, decided {}, applied {}",
+            "    node {} since arrival: disk {}, committed {}, applied {}",
             member["node"],
             took(&member["disk"]),
             took(&member["decided"]),
@@ -140,9 +140,9 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "2026-12-31 23:59:59.250  batch 812, 214 commands: 41.2 ms, of which 38.9 ms for the word of node 2",
+                "2026-12-31 23:59:59.250  batch 812, 214 commands: 41.2 ms, of which 38.9 ms for the acknowledgement of node 2",
                 "    queue 0.3 ms, then own disk 1.1 ms, node 2 38.9 ms, node 3 44.0 ms; decided 38.9 ms, applied 40.9 ms",
-                "    node 2 from when it came: disk 38.1 ms, decided 39.2 ms, applied -",
+                "    node 2 since arrival: disk 38.1 ms, committed 39.2 ms, applied -",
             ]
         );
     }

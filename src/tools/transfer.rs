@@ -4,7 +4,7 @@ use crate::tools::nodes::{Nodes, Said};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The node that is to lead [default: the follower with the most complete log]
+    /// The new leader [default: the follower with the most complete log]
     #[arg(value_parser = clap::value_parser!(u8).range(1..))]
     id: Option<u8>,
     #[command(flatten)]
@@ -32,7 +32,9 @@ pub fn run(args: &Args) -> Result<(), String> {
         .ok_or("the new leader is gone again; see `quorate status`")?;
     println!("node {heir} leads, epoch {epoch}");
     match args.id {
-        Some(id) if u64::from(id) != heir => Err(format!("node {id} was asked for, node {heir} was elected")),
+        Some(id) if u64::from(id) != heir => {
+            Err(format!("node {id} was requested, but node {heir} was elected"))
+        }
         _ => Ok(()),
     }
 }

@@ -73,7 +73,7 @@ pub fn checked(
     }
     if has_sasl && config.doors.zk.users.is_none() {
         warnings.push(
-            "nobody can log in by SASL: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into(),
+            "SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server".into(),
         );
     }
     // Several ZooKeeper servers may run on one host, and their files have no ports for these doors. So a taken port is no error.
@@ -124,7 +124,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
     for (key, value) in text.lines().chain(dynamic.lines()).filter_map(pair) {
         // The file may have Java properties with or without this prefix.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
-        let number = || value.parse::<u32>().map_err(|_| format!("{key}: {value:?} is no number"));
+        let number = || value.parse::<u32>().map_err(|_| format!("{key}: {value:?} is not a number"));
         match key {
             "dataDir" => args.data = Some(PathBuf::from(value)),
             "clientPort" => client_port = Some(number()? as u16),
@@ -190,7 +190,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
             }
             "forceSync" => {}
             _ if PASSED_OVER.contains(&key) => {}
-            _ => warnings.push(format!("{key}: not known here, it has no effect")),
+            _ => warnings.push(format!("{key}: ignoring this unknown setting")),
         }
     }
     zk.zk_local_sessions = has_locals.then_some(if upgrades { Locals::Upgrade } else { Locals::On });
@@ -209,7 +209,8 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
     }
     let mut ensemble = None;
     if servers.len() > 1 {
-        let me = args.node.ok_or("server.N lines, but no myid in dataDir that says which of them this is")?;
+        let me =
+            args.node.ok_or("there are server.N lines, but no myid in dataDir to identify this server")?;
         let own = servers.iter().find(|server| server.id.0 == me);
         if let (None, Some((host, port))) = (client_port, own.and_then(|own| own.client.clone())) {
             (client_port, client_address) = (Some(port), host);

@@ -35,7 +35,7 @@ fn backups_fail_over_to_another_member() {
     cluster.doing(format!("killing node {asked}, which is asked"));
     cluster.kill(&[asked]);
     let after = newer_than(&newer_than(&before).expect("one more")).expect("backups without it");
-    assert!(done(&["snapshot", "verify", text(&after)]).contains("whole"));
+    assert!(done(&["snapshot", "verify", text(&after)]).contains("intact"));
     let few = || (backups(&folder).len() <= 2 && !first.exists()).then_some(());
     within(PATIENCE, few).expect("old ones go");
 
@@ -44,7 +44,7 @@ fn backups_fail_over_to_another_member() {
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
     let other = cluster.node(cluster.leader_of(&[1, 2, 3]).unwrap_or(1)).admin.to_string();
     let told = at_last(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
-    assert!(done(&["snapshot", "verify", text(&copy)]).contains("whole"), "{told}");
+    assert!(done(&["snapshot", "verify", text(&copy)]).contains("intact"), "{told}");
     refused_with(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
 }
 

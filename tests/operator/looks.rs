@@ -15,7 +15,7 @@ fn the_overview_fails_over_to_another_member() {
     let asked = cluster.follower();
     let admin = cluster.node(asked).admin.to_string();
     let once = at_last(&["top", "--once", "--admin", &admin], "leader");
-    assert!(once.contains(&format!("as node {asked} finds it.")) && once.contains("peer address"), "{once}");
+    assert!(once.contains(&format!("as seen by node {asked}.")) && once.contains("peer address"), "{once}");
 
     let mut command = Command::new(QUORATE);
     command.args(["top", "--json", "--admin", &admin]).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -123,7 +123,7 @@ fn a_running_node_reloads_its_configuration() {
     within(PATIENCE, refused).expect("nobody may operate");
     // On loopback no rights are needed, if none are given. But this file is for another address.
     write_at(free_port(), "");
-    let told = || get(admin, "/status").contains("another address").then_some(());
+    let told = || get(admin, "/status").contains("changes the address").then_some(());
     within(PATIENCE, told).expect("the status says why nothing changes");
     refused().expect("still nobody may operate");
     write("may-operate = [\"anybody\"]");

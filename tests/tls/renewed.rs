@@ -124,8 +124,8 @@ fn a_member_whose_certificate_is_revoked_is_cut_off_until_it_has_another() {
     within(PATIENCE, || third.put(b"before", b"").ok()).expect("a majority");
 
     ours.revoke(Some(&papers[2]));
-    nodes[0].await_log("a link to a peer is ended");
-    nodes[1].await_log("a link to a peer is ended");
+    nodes[0].await_log("closing a link to a peer");
+    nodes[1].await_log("closing a link to a peer");
     let mut first = connect(natives[0], &ours.ca, Some(&papers[0]), PATIENCE).unwrap();
     within(PATIENCE, || first.put(b"without", b"").ok()).expect("two are a majority");
     assert!(third.get(b"without").is_err(), "it still belongs to a majority");

@@ -188,7 +188,7 @@ fn check_key(lines: &[Line], report: &mut Report) {
             continue; // `check_newest` judges reads that found no key.
         }
         match writes.get(&read.value) {
-            None => report.violate(|| format!("nobody wrote what was read: {read:?}")),
+            None => report.violate(|| format!("a read returned a value that was never written: {read:?}")),
             Some(write) if write.outcome == Outcome::Fail => {
                 report.violate(|| format!("a refused write was read: {read:?} and {write:?}"));
             }
@@ -275,7 +275,7 @@ mod tests {
         let spoil: [(&str, Spoil); 8] = [
             ("lost or stale", |all| (all[5].value, all[5].revision) = (22, 4)),
             ("lost or stale", |all| (all[3].value, all[3].revision) = (0, 0)),
-            ("nobody wrote", |all| all[3].value = 99),
+            ("never written", |all| all[3].value = 99),
             ("refused write", |all| all[4].outcome = Outcome::Fail),
             ("real-time order", |all| all[0].revision = 9),
             ("two writes", |all| all[1].revision = 5),

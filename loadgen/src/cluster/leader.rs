@@ -40,7 +40,7 @@ pub fn leader(target: Protocol, nodes: &[Node], access: &Access) -> Result<Node,
             return Ok(node.clone());
         }
         if Instant::now() > until {
-            return Err(format!("no server says that it leads within {} s", ELECTION.as_secs()));
+            return Err(format!("no server reported itself as leader within {} s", ELECTION.as_secs()));
         }
         thread::sleep(Duration::from_millis(100));
     }

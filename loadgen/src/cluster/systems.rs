@@ -120,7 +120,7 @@ impl Running {
     pub fn start(system: System, at: &Where) -> Result<Running, String> {
         let data = at.data.join(format!("{}-{}", system.name(), std::process::id()));
         if data.exists() {
-            return Err(format!("{} is there already; remove it, or pass another --data", data.display()));
+            return Err(format!("{} already exists; remove it, or pass another --data", data.display()));
         }
         fs::create_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
         let mut running = Running { system, child: None, peers: at.peers.clone(), data };
@@ -155,7 +155,7 @@ impl Running {
                 let said = fs::read_to_string(&log).unwrap_or_default();
                 return Err(format!(
                     "quorate does not start: {}",
-                    said.lines().last().unwrap_or("it says nothing")
+                    said.lines().last().unwrap_or("it printed nothing")
                 ));
             }
             thread::sleep(Duration::from_millis(50));

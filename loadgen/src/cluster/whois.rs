@@ -27,7 +27,7 @@ enum Found {
 pub fn explain(why: String, server: SocketAddr, wanted: Protocol, tls: bool) -> String {
     match find(server) {
         Some(Found::Speaks(found)) if tls => {
-            format!("{why}; it speaks {} in the clear: leave --tls-ca out", name(found))
+            format!("{why}; it speaks {} without TLS: leave --tls-ca out", name(found))
         }
         Some(Found::Speaks(found)) if found != wanted => {
             format!("{why}; {} answers there: pass --target {}", name(found), found.key())

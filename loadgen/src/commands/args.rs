@@ -34,11 +34,11 @@ pub enum Command {
     Env(Env),
     /// Check a stored history again
     Verify(Verify),
-    /// Measure what thousands of ZooKeeper sessions cost that only ping
+    /// Measure the cost of thousands of idle ZooKeeper sessions
     Idle(Box<crate::sessions::Idle>),
     /// Run clients that misbehave, and see whether good clients notice
     Abuse(Box<crate::commands::abuse::Abuse>),
-    /// Run a null server, whose constant valid answers show what the client can do at most
+    /// Run a null server with constant valid responses, to find the client's maximum rate
     Null(Null),
     /// One process of a run with --procs
     #[command(hide = true)]
@@ -64,7 +64,7 @@ pub struct Run {
     #[command(flatten)]
     pub programs: Where,
 
-    /// First measure what this client can do at most, against a null server, for so many seconds
+    /// First measure this client's maximum rate against a null server, for this many seconds
     #[arg(long, value_name = "SECS", default_value_t = 0)]
     pub ceiling: u64,
     /// Write result.json, histogram logs, percentiles and the series into this new folder

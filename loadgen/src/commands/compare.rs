@@ -58,7 +58,8 @@ impl Side {
         let (target, cluster) = text.split_once('=').ok_or_else(|| {
             format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) nor TARGET=CLUSTER.json")
         })?;
-        let target = Protocol::from_str(target, true).map_err(|_| format!("{target} is no protocol"))?;
+        let target =
+            Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
         Ok(Side::There(target, cluster.into()))
     }
 
@@ -146,7 +147,7 @@ pub fn compare(args: &Compare) -> Result<Outcome, Failure> {
     }
     let mut outcome = report(args, &pairs, noise.as_ref(), broken, exit);
     if let Some(Err(why)) = folder.map(|folder| folder.close(&outcome.json)) {
-        eprintln!("loadgen: {why}; the figures printed here are not stored whole");
+        eprintln!("loadgen: {why}; the printed figures were not saved completely");
         outcome.exit = Exit::Partial;
     }
     Ok(outcome)
@@ -184,7 +185,7 @@ fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> 
     if plan.job.is_some() {
         return Err(Failure::new(
             Exit::Usage,
-            "compare takes loads of reads and writes; run this workload for each system",
+            "compare supports only read/write workloads; run this workload separately for each system",
         ));
     }
     let mut progress = Progress::new();

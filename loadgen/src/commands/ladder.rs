@@ -29,7 +29,7 @@ impl FromStr for Objective {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Objective, String> {
-        let wanted = || format!("{text:?} is no objective, as p99<=5ms or max<=100ms are");
+        let wanted = || format!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
         let (what, limit) = text.split_once("<=").ok_or_else(wanted)?;
         let quantile = match what.trim() {
             "max" => 1.0,
@@ -202,10 +202,14 @@ fn report(
         false => writeln!(text, "no rate that was tried keeps {}", objective.text),
     };
     if invalid {
-        text.push_str("INVALID: the answer rests on a step that the client spoilt\n");
+        text.push_str("INVALID: the result depends on a step in which the client was too slow\n");
     }
     partial.iter().for_each(|why| text.push_str(&format!("PARTIAL: {why}\n")));
-    let reason = if invalid { vec!["the answer rests on a step that the client spoilt"] } else { Vec::new() };
+    let reason = if invalid {
+        vec!["the result depends on a step in which the client was too slow"]
+    } else {
+        Vec::new()
+    };
     let json = json!({
         "objective": objective, "closed_ops_per_s": output::round(most), "within_per_s": found,
         "invalid": reason, "partial": partial, "steps": steps, "closed": closed, "plan": plan,

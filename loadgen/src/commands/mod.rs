@@ -99,7 +99,7 @@ fn run_there(args: &args::Run) -> Result<Exit, Failure> {
     if let Some(dir) = &args.results {
         let json = crate::results::output::json(&plan, &measured, report.as_ref());
         if let Err(error) = crate::results::write(dir, &plan, &measured, &json) {
-            let why = format!("{}: {error}; the figures printed here are not stored whole", dir.display());
+            let why = format!("{}: {error}; the printed figures were not saved completely", dir.display());
             eprintln!("loadgen: {why}");
             measured.notes.push(why);
         }
@@ -131,7 +131,7 @@ fn ladder_command(args: &args::Run, plan: &Plan, objective: &ladder::Objective) 
     if let Some(dir) = &args.results
         && let Err(error) = crate::results::write_ladder(dir, &climbed.json)
     {
-        eprintln!("loadgen: {}: {error}; the figures printed here are not stored whole", dir.display());
+        eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
         climbed.partial = true;
     }
     if args.json {
@@ -166,7 +166,7 @@ fn job_command(
     if let Some(dir) = &args.results
         && let Err(error) = crate::results::write_job(dir, &json, &ended.latency)
     {
-        let why = format!("{}: {error}; the figures printed here are not stored whole", dir.display());
+        let why = format!("{}: {error}; the printed figures were not saved completely", dir.display());
         eprintln!("loadgen: {why}");
         ended.partial.push(why);
     }

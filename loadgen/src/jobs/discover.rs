@@ -143,7 +143,7 @@ pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     }
     let late = untold.iter().flatten().filter(|since| **since + SECOND < until).count();
     if late > 0 && partial.is_empty() {
-        partial.push(format!("{late} subscribers were not told within a second"));
+        partial.push(format!("{late} subscribers were not notified within a second"));
     }
     let mut object = histogram_json(&beats);
     object.insert("ops_per_s".into(), round(beats.len() as f64 / plan.secs as f64));

@@ -69,7 +69,9 @@ impl Post {
             (Err(Some(why)), _) => Err(Trouble::Prepare(format!("a candidate lost its server: {why}"))),
             _ => {
                 let secs = PATIENCE / SECOND;
-                Err(Trouble::Prepare(format!("nobody was elected, or not all knew, within {secs} s")))
+                Err(Trouble::Prepare(format!(
+                    "no leader was elected and known to all candidates within {secs} s"
+                )))
             }
         }
     }

@@ -83,7 +83,7 @@ pub(super) fn tell<'a, T: Talk>(
     figures.insert("writes".into(), lasts.len().into());
     figures.insert("connect_ms".into(), millis(connect_ns));
     figures.insert("errors".into(), lost.into());
-    let partial = if lost > 0 { vec![format!("{lost} notifications did not come")] } else { Vec::new() };
+    let partial = if lost > 0 { vec![format!("{lost} notifications did not arrive")] } else { Vec::new() };
     Ok(JobResult { figures, latency, partial })
 }
 

@@ -192,9 +192,7 @@ pub fn lapse<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     let all = || (0..count as u64).map(due);
     let (first_due, last_due) = (all().min().unwrap_or(0), all().max().unwrap_or(0));
     if clock.now() > first_due {
-        return Err(Trouble::Prepare(
-            "leases ran out before all had their keys: take fewer --clients".into(),
-        ));
+        return Err(Trouble::Prepare("leases expired before all keys were attached: lower --clients".into()));
     }
     party.pause(first_due.saturating_sub(clock.now() + SECOND));
     let mut beside = Beside::new(host, &key, clock.now());

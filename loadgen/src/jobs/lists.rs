@@ -80,6 +80,6 @@ pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     figures.insert("objects".into(), objects.into());
     figures.insert("still_reader_cut".into(), cut.into());
     figures.insert("errors".into(), errors.into());
-    let partial = if errors > 0 { vec![format!("{errors} lists were not whole")] } else { Vec::new() };
+    let partial = if errors > 0 { vec![format!("{errors} lists were incomplete")] } else { Vec::new() };
     Ok(JobResult { figures, latency, partial })
 }

@@ -62,7 +62,7 @@ impl Count {
             partial.push(format!("a contender lost its server: {why}"));
         }
         if self.handovers == 0 {
-            partial.push("the lock was handed over to nobody".into());
+            partial.push("the lock was never handed over".into());
         }
         JobResult { figures, latency: self.latency, partial }
     }

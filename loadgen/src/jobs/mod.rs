@@ -55,7 +55,7 @@ pub fn run(plan: &Plan, job: Job) -> Result<JobResult, Trouble> {
         Protocol::Native => run_with::<Native>(plan, job),
         Protocol::Etcd => run_with::<Etcd>(plan, job),
         Protocol::Consul => run_with::<Consul>(plan, job),
-        Protocol::Dns => Err(Trouble::Prepare("DNS has no workloads with steps of their own".into())),
+        Protocol::Dns => Err(Trouble::Prepare("DNS does not support scripted workloads".into())),
     }
 }
 

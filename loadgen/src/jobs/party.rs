@@ -49,9 +49,7 @@ impl<'a, T: Talk> Party<'a, T> {
             missing -= usize::from(heard.event == Event::Ready);
             if heard.event == Event::Lost { Err(()) } else { Ok(missing == 0) }
         })
-        .map_err(|why| {
-            Trouble::Connect(why.unwrap_or("the servers do not greet all clients in time".into()))
-        })?;
+        .map_err(|why| Trouble::Connect(why.unwrap_or("the handshake timed out for some clients".into())))?;
         Ok(first)
     }
 
@@ -62,7 +60,7 @@ impl<'a, T: Talk> Party<'a, T> {
             Event::Lost if heard.member == member => Err(()),
             _ => Ok(false),
         });
-        greeted.map_err(|why| Trouble::Connect(why.unwrap_or("the server does not greet in time".into())))
+        greeted.map_err(|why| Trouble::Connect(why.unwrap_or("the handshake timed out".into())))
     }
 
     /// Opens a session or lease for each of these members.

@@ -90,7 +90,7 @@ pub fn run<T: Talk>(plan: &Plan, all_at_once: bool) -> Result<JobResult, Trouble
         });
         figures.insert("all_told_ms".into(), super::millis(clock.now() - last_began));
         if told < nodes as u64 {
-            partial.push(format!("{} notifications did not come", nodes as u64 - told));
+            partial.push(format!("{} notifications did not arrive", nodes as u64 - told));
         }
     }
     let ops = (nodes * phases.len()) as u64 - errors;

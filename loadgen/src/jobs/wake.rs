@@ -94,7 +94,7 @@ pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     }
     let untold: usize = known.iter().map(|known| writes.len() - known).sum();
     if untold > 0 && partial.is_empty() && T::TELLS_ALL {
-        partial.push(format!("{untold} notifications did not come"));
+        partial.push(format!("{untold} notifications did not arrive"));
     }
     figures.insert("ops_per_s".into(), round(told as f64 / plan.secs as f64));
     figures.insert("writes_per_s".into(), PER_S.into());

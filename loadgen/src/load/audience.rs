@@ -44,7 +44,7 @@ impl Audience {
             _ if plan.watchers == 0 => Ok(None),
             Protocol::Native => Audience::of::<Native>(plan, clock).map(Some),
             Protocol::Etcd => Audience::of::<Etcd>(plan, clock).map(Some),
-            other => Err(Trouble::Prepare(format!("{other:?} has no watches of a folder"))),
+            other => Err(Trouble::Prepare(format!("{other:?} does not support prefix watches"))),
         }
     }
 

@@ -137,7 +137,8 @@ fn catch_up(plan: &Plan, node: &Node) -> Result<f64, String> {
     let mark = Op { kind: Kind::Write, key: plan.keys, stamp };
     let elsewhere = probe::probe(plan, other.address, ReadMode::Local);
     probe::ask_one(&elsewhere, Op { kind: Kind::Create, ..mark });
-    probe::ask_one(&elsewhere, mark).ok_or("the key that shows who is in sync could not be written")?;
+    probe::ask_one(&elsewhere, mark)
+        .ok_or("cannot write the key that is used to check whether a node has caught up")?;
     let id = node.id;
     let started = thread::spawn(move || shell("--restart-cmd", &command, Some(id)));
     let here = probe::probe(plan, node.address, ReadMode::Local);

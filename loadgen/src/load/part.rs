@@ -79,7 +79,8 @@ pub struct Crew {
 
 impl Crew {
     pub fn hire(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<Crew, String> {
-        let program = std::env::current_exe().map_err(|error| format!("this program's own file: {error}"))?;
+        let program = std::env::current_exe()
+            .map_err(|error| format!("cannot find the loadgen executable: {error}"))?;
         let mut hands = Vec::new();
         for part in 0..plan.procs {
             let mut child = Command::new(&program)
@@ -98,7 +99,7 @@ impl Crew {
             };
             let mut input = child.stdin.take().expect("piped");
             let output = BufReader::new(child.stdout.take().expect("piped"));
-            say(&mut input, &order).map_err(|error| format!("a process of ours: {error}"))?;
+            say(&mut input, &order).map_err(|error| format!("worker process: {error}"))?;
             hands.push((child, input, output));
         }
         let pids = hands.iter().map(|(child, ..)| Pid::from_child(child)).collect();

@@ -193,7 +193,7 @@ impl<D: Driver> Worker<'_, D> {
             self.shared.note(format!("the keys could not be read back: {}", trouble.why()));
         }
         if let Some(Err(error)) = self.engine().book.scribe.take().map(Scribe::finish) {
-            self.shared.note(format!("the history is not whole: {error}"));
+            self.shared.note(format!("the history is incomplete: {error}"));
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ impl FromStr for Phase {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Phase, String> {
-        let wanted = || format!("{text:?} is no SECONDS@RATE, as 10@5000 is");
+        let wanted = || format!("{text:?} is not SECONDS@RATE, such as 10@5000");
         let (secs, rate) = text.split_once('@').ok_or_else(wanted)?;
         let phase =
             Phase { secs: secs.parse().map_err(|_| wanted())?, rate: rate.parse().map_err(|_| wanted())? };
@@ -147,7 +147,7 @@ impl Plan {
         }
         let mut plan = Plan::of(place, load)?;
         if check && plan.writes != Writes::Update {
-            return Err("--check reads a history of plain writes: not that of this workload".into());
+            return Err("--check supports only plain writes, which this workload does not use".into());
         }
         if let Some(at) = fault.fault_at {
             if fault.fault.is_none() && fault.fault_cmd.is_none() {
@@ -164,14 +164,14 @@ impl Plan {
         }
         let harm = plan.fault.as_ref().and_then(|fault| fault.harm).or(plan.harm);
         if harm.is_some_and(Harm::needs_restart) && (plan.nodes.len() < 2 || fault.restart_cmd.is_none()) {
-            return Err("this harm needs --cluster with several nodes, and --restart-cmd".into());
+            return Err("this fault needs --cluster with several nodes, and --restart-cmd".into());
         }
         if let (None, Some(harm)) = (&plan.fault, plan.harm) {
             let at = plan.secs as f64 / 10.0;
             plan.fault = Some(Fault { harm: Some(harm), at, pause_secs: fault.pause_secs, command: None });
         }
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
-            return Err("this workload needs --fault-at and --fault-cmd: what compacts".into());
+            return Err("this workload needs --fault-at and a --fault-cmd that compacts".into());
         }
         if plan.job == Some(Job::Restart) && (plan.nodes.is_empty() || fault.restart_cmd.is_none()) {
             return Err("this workload needs --cluster and --restart-cmd".into());
@@ -308,14 +308,16 @@ impl Plan {
             ));
         }
         if self.job.is_some() && (self.parts() > 1 || self.is_open()) {
-            return no("this workload has steps of its own: no --threads, --procs, --rate or --phases".into());
+            return no(
+                "this workload is scripted and accepts no --threads, --procs, --rate or --phases".into()
+            );
         }
         if self.depth > 1 && self.job.is_some_and(|job| !job.shares(self.target)) {
             return no("--connections is for etcd's watches and leases, and Consul's checks: here each client has its own".into());
         }
         if self.target == Protocol::Dns && (self.tls || self.job.is_some() || self.writes != Writes::Update) {
             return no(
-                "DNS is asked in the clear, and for one service: not by this workload, not with --tls-ca"
+                "the DNS target only looks up one service without TLS: it supports neither this workload nor --tls-ca"
                     .into(),
             );
         }
@@ -347,7 +349,7 @@ impl Plan {
             return no("this workload compares and writes in one request: --target etcd or native".into());
         }
         if self.watchers > 0 && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
-            return no("--watchers are told of all keys below one: --target etcd or native".into());
+            return no("--watchers needs prefix watches: --target etcd or native".into());
         }
         if self.watchers > 0 && !self.prefix.contains('/') {
             return no(format!(
@@ -356,7 +358,7 @@ impl Plan {
             ));
         }
         if self.read_mode == ReadMode::Leased && self.target != Protocol::Consul {
-            return no("--read-mode leased is Consul's; take local or linearizable".into());
+            return no("--read-mode leased is only for Consul; use local or linearizable".into());
         }
         if self.target == Protocol::Zk && (!self.prefix.starts_with('/') || self.prefix.contains("//")) {
             return no(format!("--prefix {:?}: a ZooKeeper path begins with one /", self.prefix));
@@ -531,7 +533,7 @@ pub mod tests {
             ("--procs 8 --conns 4", "--procs"),
             ("--phases 5x100", "SECONDS@RATE"),
             ("--phases 5@0", "SECONDS@RATE"),
-            ("--workload fanout --procs 2", "steps of its own"),
+            ("--workload fanout --procs 2", "is scripted"),
             ("--workload k8s-mix", "--target etcd"),
             ("--workload reconnect-storm", "--cluster with several nodes"),
         ] {

@@ -122,7 +122,7 @@ pub fn find(name: &str) -> Result<How, String> {
     match ALL.iter().find(|workload| workload.name == name).map(|workload| workload.how) {
         Some(how) => Ok(how),
         None if NOT_YET.split(' ').any(|known| known == name) => {
-            Err(format!("workload {name} is not replayed yet"))
+            Err(format!("workload {name} is not implemented yet"))
         }
         None => Err(format!("there is no workload {name}; `loadgen list` shows all")),
     }
@@ -187,7 +187,7 @@ mod tests {
         let ratio = small("zk10-ratio");
         assert_eq!((ratio.conns, ratio.depth, ratio.keys), (25, 100, 1000));
         assert_eq!((small("etcd-put-1").conns, small("failover-kill").conns), (1, 9));
-        assert!(find("disk-slow").unwrap_err().contains("not replayed yet"));
+        assert!(find("disk-slow").unwrap_err().contains("not implemented yet"));
         assert!(find("nothing").unwrap_err().contains("no workload"));
         let text = list();
         assert!(text.contains(

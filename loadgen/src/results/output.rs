@@ -58,7 +58,7 @@ pub fn faults(plan: &Plan, measured: &Measured) -> Faults {
         ));
     }
     if let Some(Err(why)) = &measured.fault {
-        faults.partial.push(format!("the harm was not done: {why}"));
+        faults.partial.push(format!("the fault was not injected: {why}"));
     }
     if measured.total.ok() == 0 {
         faults.partial.push("no operation succeeded".into());
@@ -413,7 +413,7 @@ pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Strin
         let _ = writeln!(text, "errors: {}", list.join(", "));
     }
     if measured.total.refused > 0 {
-        let _ = writeln!(text, "refused while nobody led, and asked again: {}", measured.total.refused);
+        let _ = writeln!(text, "refused for lack of a leader, and retried: {}", measured.total.refused);
     }
     if let (Some(ceiling), Some(bound)) = (measured.ceiling, is_client_bound(plan, measured)) {
         let _ = writeln!(

@@ -71,15 +71,15 @@ impl Access {
         if user.is_some() && !takes_user {
             return Err(match target {
                 Protocol::Consul => "--user is for zk and etcd; Consul takes --token".into(),
-                _ => "--user is for zk and etcd; quorate knows native clients by --tls-cert".into(),
+                _ => "--user is for zk and etcd; native clients authenticate with --tls-cert".into(),
             });
         }
         if token.is_some() && target != Protocol::Consul {
-            return Err("--token is Consul's; zk and etcd take --user NAME:PASSWORD".into());
+            return Err("--token is only for Consul; zk and etcd take --user NAME:PASSWORD".into());
         }
         let user = user
             .map(|user| {
-                let (name, password) = user.split_once(':').ok_or("--user wants NAME:PASSWORD")?;
+                let (name, password) = user.split_once(':').ok_or("--user must be NAME:PASSWORD")?;
                 Ok::<_, String>((name.to_string(), password.to_string()))
             })
             .transpose()?;

@@ -232,7 +232,7 @@ impl Native {
                 Verdict::Failed(i32::from(code))
             };
         } else {
-            return Err(Malformed(format!("a frame of kind {}, which nobody asked for", head.kind)));
+            return Err(Malformed(format!("an unexpected frame of kind {}", head.kind)));
         }
         done.push(end);
         Ok(())

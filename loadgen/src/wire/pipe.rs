@@ -166,7 +166,7 @@ impl Pipe {
             }
         }
         if closed && tls.is_handshaking() {
-            return Err(io::Error::other("it hung up during the TLS handshake"));
+            return Err(io::Error::other("it closed the connection during the TLS handshake"));
         }
         match self.to > before {
             true => Ok(Filled::Some),

@@ -24,7 +24,7 @@ impl Revision {
         };
         let is_number = |number| i64::try_from(number).is_ok();
         let found = parts().filter(|revision| is_number(revision.main) && is_number(revision.sub));
-        found.ok_or_else(|| "it is no revision".to_owned())
+        found.ok_or_else(|| "it is not a revision".to_owned())
     }
 
     pub fn encode(self) -> [u8; REVISION] {
@@ -129,13 +129,13 @@ mod tests {
     fn a_malformed_change_is_an_error() {
         let good = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&good, b"").is_ok());
-        assert_eq!(Change::decode(&good, b"\x0a\x05k"), Err("its value is no KeyValue".to_owned()));
+        assert_eq!(Change::decode(&good, b"\x0a\x05k"), Err("its value is not a valid KeyValue".to_owned()));
         let negative = Revision { main: 1 << 63, sub: 0 }.encode();
         let marked = [&good[..], b"x"].concat();
         let twice = [&good[..], b"tt"].concat();
         let split = [&good[..8], b"-", &good[9..]].concat();
         for key in [&good[..16], &negative, &marked, &twice, &split, b"", b"t"] {
-            assert_eq!(Change::decode(key, b""), Err("it is no revision".to_owned()), "{key:?}");
+            assert_eq!(Change::decode(key, b""), Err("it is not a revision".to_owned()), "{key:?}");
         }
     }
 }

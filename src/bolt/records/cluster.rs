@@ -116,7 +116,7 @@ impl Alarm {
                 _ => {}
             }
         }
-        if all.is_sound() { Ok(alarm) } else { Err("it is no AlarmMember".to_owned()) }
+        if all.is_sound() { Ok(alarm) } else { Err("it is not an AlarmMember".to_owned()) }
     }
 
     pub fn encode(&self) -> Pair {
@@ -174,7 +174,7 @@ pub struct Member {
 
 impl Member {
     pub fn decode(_id: &[u8], value: &[u8]) -> Result<Member, String> {
-        serde_json::from_slice(value).map_err(|why| format!("its value is no member: {why}"))
+        serde_json::from_slice(value).map_err(|why| format!("its value is not a member: {why}"))
     }
 
     pub fn encode(&self) -> Pair {
@@ -186,7 +186,7 @@ impl Member {
 /// An entry of the bucket `members_removed`: the id of a member that must not come back.
 pub fn removed(key: &[u8], _removed: &[u8]) -> Result<u64, String> {
     let id = std::str::from_utf8(key).ok().and_then(|key| u64::from_str_radix(key, 16).ok());
-    id.ok_or_else(|| "it is no member's id".to_owned())
+    id.ok_or_else(|| "it is not a member id".to_owned())
 }
 
 pub fn put_removed(id: u64) -> Pair {

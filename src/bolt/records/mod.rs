@@ -46,7 +46,7 @@ type Fields<'a> = quorate_wire::protobuf::Fields<'a>;
 
 /// Called when `fields` was read to its end: checks that all of it was a valid message.
 fn sound(fields: &Fields<'_>, message: &str) -> Result<(), String> {
-    if fields.is_sound() { Ok(()) } else { Err(format!("its value is no {message}")) }
+    if fields.is_sound() { Ok(()) } else { Err(format!("its value is not a valid {message}")) }
 }
 
 fn number(bytes: &[u8]) -> Result<u64, String> {
@@ -57,5 +57,5 @@ fn number(bytes: &[u8]) -> Result<u64, String> {
 }
 
 fn text(bytes: &[u8]) -> Result<String, String> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| "it is no text".to_owned())
+    String::from_utf8(bytes.to_vec()).map_err(|_| "it is not text".to_owned())
 }

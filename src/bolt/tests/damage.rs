@@ -112,7 +112,7 @@ fn damage_is_named() {
         bytes
     };
     let say = |page, at, bytes: &[u8], wanted: &str| assert_eq!(complaint(page, at, bytes), wanted);
-    say(3, 0, &header(4, LEAF_PAGE, 2, 0), "bucket a, page 3: it does not know its own number");
+    say(3, 0, &header(4, LEAF_PAGE, 2, 0), "bucket a, page 3: its header has the wrong page number");
     say(
         3,
         0,
@@ -127,12 +127,17 @@ fn damage_is_named() {
         &header(3, LEAF_PAGE, 999, 0),
         "bucket a, page 3: its 999 elements take more than its 4096 bytes",
     );
-    say(3, 0, &header(3, LEAF_PAGE, 2, 6), "bucket a, page 3: it takes 6 pages more, beyond the last one");
+    say(
+        3,
+        0,
+        &header(3, LEAF_PAGE, 2, 6),
+        "bucket a, page 3: its 6 overflow pages extend beyond the last page",
+    );
     say(
         3,
         0,
         &header(3, LEAF_PAGE, 2, u32::MAX),
-        "bucket a, page 3: it takes 4294967295 pages more, beyond the last one",
+        "bucket a, page 3: its 4294967295 overflow pages extend beyond the last page",
     );
     say(
         3,

@@ -98,7 +98,7 @@ pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply
         Ok(httparse::Status::Complete(len)) => len,
         Ok(httparse::Status::Partial) if input.len() < max => return Ok(None),
         Ok(httparse::Status::Partial) => {
-            return Err(Reply::error(413, format!("at most {max} bytes are read")));
+            return Err(Reply::error(413, format!("a request may have at most {max} bytes")));
         }
         Err(e) => return Err(Reply::error(400, format!("not HTTP/1.1: {e}"))),
     };
@@ -107,12 +107,12 @@ pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply
         found.map(|h| String::from_utf8_lossy(h.value).trim().to_owned())
     };
     if value("transfer-encoding").is_some() {
-        return Err(Reply::error(400, "no request here has a chunked body"));
+        return Err(Reply::error(400, "chunked request bodies are not supported"));
     }
     let body = match value("content-length").map(|v| v.parse::<usize>()) {
         None => 0,
         Some(Ok(body)) if body <= max => body,
-        Some(_) => return Err(Reply::error(413, format!("at most {max} bytes are read"))),
+        Some(_) => return Err(Reply::error(413, format!("a request may have at most {max} bytes"))),
     };
     if input.len() < len + body {
         return Ok(None);
@@ -153,9 +153,10 @@ pub fn readyz(status: Result<Status, String>) -> Reply {
         (None, Some(leader)) if !status.serving => {
             Reply::text(503, format!("node {leader} leads, but no quorum has confirmed it yet\n"))
         }
-        (None, Some(_)) if !status.founded => {
-            Reply::text(503, "the founding members are being entered in the log, which takes all of them\n")
-        }
+        (None, Some(_)) if !status.founded => Reply::text(
+            503,
+            "waiting until the founding members are recorded in the log, which requires all of them to run\n",
+        ),
         (None, Some(_)) if lag > READY_LAG => Reply::text(503, format!("catching up, {lag} batches to go\n")),
         // Reads and deletions still work, so clients should still be sent here.
         (None, Some(leader)) if status.room.refuses => Reply::text(
@@ -240,7 +241,9 @@ pub fn done(answer: Result<Answer, String>) -> Reply {
         Ok(Answer::Done) => Reply::json(200, json!({ "done": true })),
         Ok(Answer::At(index)) => Reply::json(200, json!({ "done": true, "index": index.0 })),
         Ok(Answer::Refused(why)) => Reply::error(409, why),
-        Ok(Answer::Status(_) | Answer::Traces(_)) => Reply::error(503, "the node answered another question"),
+        Ok(Answer::Status(_) | Answer::Traces(_)) => {
+            Reply::error(503, "the node sent an unexpected response")
+        }
         Err(why) => Reply::error(503, why),
     }
 }
@@ -251,27 +254,27 @@ pub fn gauges(text: &mut Text, s: &Status) {
     for (name, help, value) in [
         ("leader", "The leader's id, 0 without one.", s.leader.map_or(0, |id| u64::from(id.0))),
         ("leads", "1 on the leader.", leads),
-        ("epoch", "The epoch in force.", s.epoch.0),
+        ("epoch", "The current epoch.", s.epoch.0),
         ("commit_index", "The last batch known to be committed.", s.commit.0),
         ("applied_index", "The last batch applied.", s.applied.0),
         ("durable_index", "The last batch on this node's disk.", s.durable.0),
         ("last_index", "The last batch of this node's log.", s.last.0),
-        ("base_index", "The snapshot that the log stands on.", s.base.0),
+        ("base_index", "Index of the log's base snapshot.", s.base.0),
         ("unknown_slots", "Batches of the log that wait for an intact copy.", s.unknown),
         (
             "bad_supers",
             "Copies of the superblock that were damaged when this node started.",
             s.counts.bad_supers,
         ),
-        ("halted", "1 if this node has stopped for good.", u64::from(s.halted.is_some())),
-        ("removed", "1 if this node was a member and is none any more.", u64::from(s.removed)),
-        ("disk_bound_bytes", "What the data directory may take.", s.room.bound),
-        ("disk_taken_bytes", "What it has taken.", s.room.taken),
-        ("state_bytes", "What a snapshot of the state takes.", s.room.state),
-        ("state_max_bytes", "The largest that this node's disk has room for.", s.room.state_max),
+        ("halted", "1 if this node has stopped permanently.", u64::from(s.halted.is_some())),
+        ("removed", "1 if this node has been removed from the cluster.", u64::from(s.removed)),
+        ("disk_bound_bytes", "Size limit of the data directory.", s.room.bound),
+        ("disk_taken_bytes", "Space used by the data directory.", s.room.taken),
+        ("state_bytes", "Size of a snapshot of the current state.", s.room.state),
+        ("state_max_bytes", "Size of the largest state that fits on this node's disk.", s.room.state_max),
         (
             "disk_refuses",
-            "1 on a leader that refuses what adds data, since no majority has disk space for it.",
+            "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
             u64::from(s.room.refuses),
         ),
         (
@@ -280,17 +283,13 @@ pub fn gauges(text: &mut Text, s: &Status) {
             u64::from(s.room.full),
         ),
         ("disk_owes_bytes", "Batches that wait in memory for this node's disk.", s.owes),
-        ("disk_lag_ms", "For how long the first of them has waited.", s.disk_lag.as_millis()),
-        ("life", "Names this start of the node, and grows with each.", s.boot.0),
+        ("disk_lag_ms", "How long the oldest batch has waited for this node's disk.", s.disk_lag.as_millis()),
+        ("life", "Boot number, which increases with each start of the node.", s.boot.0),
         ("elections", "Elections that this node began.", s.counts.elections),
         ("repairs", "Damaged batches that were repaired from peers.", s.counts.repairs),
-        ("installs", "Snapshots taken over from peers.", s.counts.installs),
+        ("installs", "Snapshots installed from peers.", s.counts.installs),
         ("resends", "Batches sent again to a peer.", s.counts.resends),
-        (
-            "strangers",
-            "Answers of disks that no configuration names; they count for nothing.",
-            s.counts.strangers,
-        ),
+        ("strangers", "Ignored responses from incarnations that no configuration names.", s.counts.strangers),
     ] {
         text.gauge(name, help, &[], value);
     }
@@ -300,8 +299,10 @@ pub fn gauges(text: &mut Text, s: &Status) {
 pub fn ends(text: &mut Text, certificates: &[Shown]) {
     for one in certificates {
         let Some(ends) = date::read(&one.until) else { continue };
-        let (file, help) =
-            (one.file.display().to_string(), "When what is in force ends, in seconds since 1970.");
+        let (file, help) = (
+            one.file.display().to_string(),
+            "Expiry time of a loaded certificate or revocation list, in seconds since 1970.",
+        );
         text.gauge("certificate_ends_seconds", help, &[("what", one.what), ("file", &file)], ends / 1000);
     }
 }

@@ -21,7 +21,7 @@ pub fn refuse(
     // certificate lacks that name.
     if !in_tls && from.ip().to_canonical().is_loopback() && !is_this_machine(host) {
         return Some(format!(
-            "{host} is not how this port is reached from its own machine; use 127.0.0.1 or localhost"
+            "this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"
         ));
     }
     if request.method == "GET" && right != Right::Operate {
@@ -33,13 +33,13 @@ pub fn refuse(
     let led = request.site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
     let is_browser = request.origin.is_some() || request.site.is_some();
     if !ours || led {
-        Some("a page of another site has sent this; nothing was done".into())
+        Some("this request came from a page of another site; nothing was done".into())
     } else if !is_browser || request.method == "GET" {
         None
     } else if !request.is_scripted {
-        Some("a form has sent this, and not the dashboard; nothing was done".into())
+        Some("this request came from a form instead of the dashboard; nothing was done".into())
     } else if !writes {
-        Some("the dashboard of this node only shows the cluster; start it with --admin-write".into())
+        Some("the dashboard of this node is read-only; start the node with --admin-write".into())
     } else {
         None
     }

@@ -68,7 +68,8 @@ pub const CALLS: [Call; 20] = [
         let word = |name| {
             field(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
         };
-        let both = word("of").zip(word("op")).ok_or("which operations? For example of=batch&op=disk")?;
+        let both =
+            word("of").zip(word("op")).ok_or("specify the operations, for example of=batch&op=disk")?;
         Ok(Route::Hour(both.0.into(), both.1.into()))
     }),
     call("GET /trace", Some(Right::See), |_, query| {
@@ -85,10 +86,12 @@ pub const CALLS: [Call; 20] = [
     }),
     call("DELETE /connection/ID", Some(Right::Operate), |id, _| Ok(Route::End(Ending::connection(id)?))),
     call("DELETE /session/ID", Some(Right::Operate), |id, _| {
-        Ok(Route::End(Ending::State(Mortal::session(id).ok_or("a session's id, as /connections shows it")?)))
+        Ok(Route::End(Ending::State(
+            Mortal::session(id).ok_or("expected a session id, as shown by /connections")?,
+        )))
     }),
     call("DELETE /lease/ID", Some(Right::Operate), |id, _| {
-        Ok(Route::End(Ending::State(Mortal::lease(id).ok_or("a lease's id: hexadecimal digits")?)))
+        Ok(Route::End(Ending::State(Mortal::lease(id).ok_or("expected a lease id in hexadecimal")?)))
     }),
     // Making backups does not take the right to change the cluster.
     call("POST /snapshot", Some(Right::ReadAll), |_, _| Ok(Route::Order(Ask::Snapshot))),
@@ -154,7 +157,7 @@ pub fn find<'a>(request: &'a Request, doors: &Servers) -> Result<Found<'a>, Repl
         let read = Box::new(move || Ok(Route::Page(door, page.to_owned())));
         return match request.method.as_str() {
             "GET" => Ok(Found { name, right: Some(right), read }),
-            _ => Err(Reply::error(405, "these pages are only read")),
+            _ => Err(Reply::error(405, "these pages are read-only")),
         };
     }
     let (mut known, mut paths) = (false, Vec::new());
@@ -172,7 +175,7 @@ pub fn find<'a>(request: &'a Request, doors: &Servers) -> Result<Found<'a>, Repl
         paths.push(place);
     }
     if known {
-        return Err(Reply::error(405, "this path takes another method"));
+        return Err(Reply::error(405, "this path does not support this method"));
     }
     paths.dedup();
     paths.extend(doors.pages().map(|(_, root)| root));

@@ -36,7 +36,7 @@ impl Ending {
                 lane: lane as usize,
                 conn: ConnId { slot, generation },
             }),
-            _ => Err("a connection's id, as /connections shows it".into()),
+            _ => Err("expected a connection id, as shown by /connections".into()),
         }
     }
 }
@@ -53,7 +53,7 @@ impl House {
                 }
                 Ok(status) => match status.config.members().iter().find(|member| member.id == *node) {
                     Some(member) => self.pass_to(member, what).await,
-                    None => Reply::error(404, format!("node {} is no member", node.0)),
+                    None => Reply::error(404, format!("node {} is not a member", node.0)),
                 },
                 Err(why) => Reply::error(503, why),
             },
@@ -72,9 +72,6 @@ impl House {
                 return Ok(Reply::json(200, json!({ "done": true })));
             }
         }
-        Err(Reply::error(
-            503,
-            format!("{mortal} is still there; it ends when a majority has the command for it"),
-        ))
+        Err(Reply::error(503, format!("{mortal} still exists; it will end when the command is committed")))
     }
 }

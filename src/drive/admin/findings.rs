@@ -54,7 +54,7 @@ pub fn all(told: &[Told], leader: Option<u64>, newest: u64, soon: &str) -> Vec<F
         found.add(
             Grade::Note,
             format!("The members run different versions: {}.", versions.join(", ")),
-            "Finish the upgrade: what is new in the later one is not in force before all have it.",
+            "Finish the upgrade: new features take effect only when all members support them.",
         );
     }
     found.0.sort_by_key(|one| one.grade);
@@ -80,7 +80,7 @@ impl Found {
                     "{there} of {} voters answer, and {needed} are needed: nothing can be written.",
                     voters.len()
                 ),
-                "Start the others again, or see that they reach each other.",
+                "Restart the other voters, or check the network between them.",
             );
         }
         let impasse = told.iter().find_map(|one| one.status()?["impasse"].as_str());
@@ -88,12 +88,12 @@ impl Found {
             (None, Some(why)) => self.add(
                 Grade::Bad,
                 sentence(why),
-                "Bring back the disk or the member that has what is missing; a leader is then elected by itself.",
+                "Bring back the disk or the member with the missing data; the cluster then elects a leader automatically.",
             ),
             (None, None) if !lost => self.add(
                 Grade::Bad,
                 "No member leads: nothing can be written.",
-                "An election takes about a second. If this stays, see whether the members reach each other's peer addresses.",
+                "An election takes about a second. If this persists, check that the members can reach each other's peer addresses.",
             ),
             _ => {}
         }
@@ -102,15 +102,15 @@ impl Found {
             let spare = there as i64 - needed as i64;
             let rest = match (one.member.role, spare) {
                 _ if lost => String::new(),
-                (Role::Learner, _) => " It has no vote, so nobody waits for it.".into(),
+                (Role::Learner, _) => " It is a learner, so writes do not wait for it.".into(),
                 (_, 0) => " If one more voter fails, nothing can be written.".into(),
-                (_, spare) => format!(" Writes go on while no more than {spare} of the others fail."),
+                (_, spare) => format!(" Writes continue as long as no more than {spare} of the others fail."),
             };
             let grade = if lost { Grade::Bad } else { Grade::Warning };
             self.add(
                 grade,
                 format!("Node {} is silent: {why}.{rest}", one.id()),
-                format!("Start it, or see why {} cannot be reached.", one.member.address),
+                format!("Start it, or check why {} is unreachable.", one.member.address),
             );
         }
     }
@@ -120,12 +120,12 @@ impl Found {
         if let Some(why) = status["halted"].as_str() {
             self.add(
                 Grade::Bad,
-                format!("Node {id} has stopped for good: {why}."),
+                format!("Node {id} has stopped permanently: {why}."),
                 "Replace the member: remove it, and let a new data directory join in its place.",
             );
         }
         if status["removed"] == true {
-            self.add(Grade::Note, format!("Node {id} is no member any more."), "Stop its process.");
+            self.add(Grade::Note, format!("Node {id} is no longer a member."), "Stop its process.");
         }
         let lag = newest.saturating_sub(one.number("applied"));
         if lag > LAG {
@@ -139,14 +139,14 @@ impl Found {
         if status["disk"]["refuses"] == true {
             self.add(
                 Grade::Bad,
-                "No majority has disk space for more data: what adds some is refused.",
+                "No majority has disk space for more data: writes that add data are refused.",
                 "Delete data, or give the nodes more space (--disk).",
             );
         } else if status["disk"]["full"] == true {
             self.add(
                 Grade::Bad,
                 format!("The disk of node {id} is full."),
-                "Free some space on it. The node goes on in the files that it has.",
+                "Free some space on it. Meanwhile the node reuses its existing files.",
             );
         } else if disk("state") > disk("state_max") / 10 * 8 && disk("state_max") > 0 {
             self.add(
@@ -166,14 +166,14 @@ impl Found {
                     "The disk of node {id} is slow: a batch has waited for it for {} ms.",
                     disk("lag_ms")
                 ),
-                "See who else uses the device under its data directory.",
+                "Check whether other programs use the device of its data directory.",
             );
         }
         if one.number("unknown") > 0 {
             self.add(
                 Grade::Warning,
                 format!("{} batches in the log of node {id} are damaged.", one.number("unknown")),
-                "They are mended from other members. Look after the disk: it may lose more.",
+                "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
         let ahead = one.said.as_ref().ok().and_then(|said| said["ahead_ms"].as_i64()).unwrap_or(0);
@@ -185,14 +185,14 @@ impl Found {
                     ahead.unsigned_abs() as f64 / 1e3,
                     if ahead > 0 { "ahead of" } else { "behind" }
                 ),
-                "Have chrony or systemd-timesyncd look after the clocks of all hosts: certificates end by them.",
+                "Synchronise the clocks of all hosts with chrony or systemd-timesyncd: certificate expiry depends on them.",
             );
         }
         for why in status["files_refused"].as_array().into_iter().flatten().filter_map(Value::as_str) {
             self.add(
                 Grade::Warning,
-                format!("Node {id} cannot use a new file, and keeps what it had read before: {why}."),
-                "Mend the file: it is read again by itself.",
+                format!("Node {id} cannot use a new file, and keeps the previous version: {why}."),
+                "Correct the file: the node reloads it automatically.",
             );
         }
         for paper in status["certificates"].as_array().into_iter().flatten() {
@@ -201,9 +201,9 @@ impl Found {
                 let what = paper["what"].as_str().unwrap_or("certificate");
                 self.add(
                     Grade::Warning,
-                    format!("A {what} of node {id} ends at {until}."),
+                    format!("A {what} of node {id} expires at {until}."),
                     format!(
-                        "Renew {}: it is read again by itself.",
+                        "Renew {}: the node reloads it automatically.",
                         paper["file"].as_str().unwrap_or_default()
                     ),
                 );
@@ -259,8 +259,8 @@ mod tests {
         let stuck = said(&[stuck, well(2), well(3)], None);
         assert_eq!(stuck, [(Grade::Bad, "Nobody can lead: why.".into())]);
         for (key, value, words) in [
-            ("halted", json!("the disk is gone"), "stopped for good"),
-            ("removed", json!(true), "no member"),
+            ("halted", json!("the disk is gone"), "stopped permanently"),
+            ("removed", json!(true), "no longer a member"),
             ("unknown", json!(3), "3 batches"),
             ("version", json!("1.1.0"), "1.0.0, 1.1.0"),
             ("disk", json!({ "refuses": true }), "disk space"),
@@ -270,9 +270,9 @@ mod tests {
             (
                 "certificates",
                 json!([{ "what": "certificate", "file": "a.pem", "until": "2026-12-23T" }]),
-                "ends at",
+                "expires at",
             ),
-            ("files_refused", json!(["a.pem: it is empty"]), "read before: a.pem"),
+            ("files_refused", json!(["a.pem: it is empty"]), "previous version: a.pem"),
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
             let spoilt = told(2, |said| said["status"][key] = value);

@@ -52,7 +52,7 @@ pub fn plan(query: &str) -> Result<Vec<Step>, String> {
         }
     }
     if steps.is_empty() {
-        return Err("what is to be changed? For example add=4=10.0.0.4:7400&remove=1".into());
+        return Err("specify the changes, for example add=4=10.0.0.4:7400&remove=1".into());
     }
     Ok(steps)
 }

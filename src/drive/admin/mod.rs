@@ -67,19 +67,19 @@ impl Rules {
     }
 
     pub fn replace(&self, rights: Rights) {
-        *self.0.lock().expect("nobody panics with it") = rights;
+        *self.0.lock().expect("the lock is not poisoned") = rights;
     }
 
     pub fn allow(&self, who: Option<&Identity>, right: Right) -> bool {
-        self.0.lock().expect("nobody panics with it").allow(who, right)
+        self.0.lock().expect("the lock is not poisoned").allow(who, right)
     }
 
     fn are_open(&self) -> bool {
-        self.0.lock().expect("nobody panics with it").are_open()
+        self.0.lock().expect("the lock is not poisoned").are_open()
     }
 
     fn let_pages_write(&self, said: Option<bool>) -> bool {
-        self.0.lock().expect("nobody panics with it").let_pages_write(said)
+        self.0.lock().expect("the lock is not poisoned").let_pages_write(said)
     }
 }
 
@@ -107,7 +107,7 @@ pub struct House {
     pub others: Others,
     pub desk: RefCell<Option<Desk>>,
     pub callers: Callers,
-    /// The service manager and the log are told when this node is ready.
+    /// Whether to notify the service manager, and log, when this node is ready.
     pub tells: bool,
     /// The process ends once this node has been removed from the cluster.
     pub ends: bool,
@@ -261,7 +261,7 @@ mod tests {
         };
         std::thread::sleep(Duration::from_millis(50)); // Until the cached status expires.
         assert!(told("node").contains("\"commit\":5"));
-        assert!(told("order POST /transfer?to=3").contains("prove nothing"));
+        assert!(told("order POST /transfer?to=3").contains("do not authenticate"));
         over.store(true, Ordering::Relaxed);
         node.join().unwrap();
         assert!(get(at, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));

@@ -50,7 +50,9 @@ impl House {
     pub async fn pass_to(&self, member: &Member, what: &str) -> Reply {
         let said = match self.others.order(member, format!("order {what}"), WAY).await {
             Ok(said) => said,
-            Err(why) => return Reply::error(503, format!("node {} was asked to do it: {why}", member.id.0)),
+            Err(why) => {
+                return Reply::error(503, format!("the request was forwarded to node {}: {why}", member.id.0));
+            }
         };
         let code = said["code"].as_u64().and_then(|code| u16::try_from(code).ok());
         Reply::json(code.unwrap_or(503), said["said"].clone())
@@ -67,7 +69,7 @@ impl House {
                 Err(_) => Reply::json(202, json!({ "done": false })),
             },
             Ok(Route::End(ending @ Ending::Connection { .. })) => self.end(&ending, "").await,
-            Ok(_) => Reply::error(400, "that is nothing to be done"),
+            Ok(_) => Reply::error(400, "this request is not an order that can be forwarded"),
             Err(reply) => reply,
         };
         json!({ "code": reply.code, "said": serde_json::from_str::<Value>(&reply.body).unwrap_or_default() })

@@ -43,7 +43,7 @@ impl Others {
         let asked: Vec<_> = members.iter().map(one).collect();
         let mut all = Vec::new();
         for answer in asked {
-            all.push(answer.await.unwrap_or_else(|_| Err("the thread that asked it has ended".into())));
+            all.push(answer.await.unwrap_or_else(|_| Err("the request thread has ended".into())));
         }
         all
     }
@@ -53,12 +53,12 @@ impl Others {
         let (member, others) = (member.clone(), self.clone());
         let asked = move || others.ask_one(&member, &Question::Page(page), patience);
         let said = task::spawn_blocking(asked).await;
-        said.map_err(|_| "the thread that asked it has ended".to_owned())?.map_err(|why| words(&why))
+        said.map_err(|_| "the request thread has ended".to_owned())?.map_err(|why| words(&why))
     }
 
     fn ask_one(&self, member: &Member, question: &Question, patience: Duration) -> io::Result<Value> {
         let mut found = member.address.to_socket_addrs()?;
-        let at = found.next().ok_or_else(|| io::Error::other("its name leads to no address"))?;
+        let at = found.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
         let keys = self.keys.as_ref().map(|keys| keys.now());
         let tls = keys.as_ref().and_then(|keys| keys.dials.as_ref());
         // The certificate and the answer say which node it is; the host name is not checked.
@@ -91,7 +91,7 @@ fn words(why: &io::Error) -> String {
     match why.kind() {
         ErrorKind::ConnectionRefused => "its process does not run".into(),
         ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
-            "it hung up: its process may have ended".into()
+            "it closed the connection: its process may have ended".into()
         }
         ErrorKind::WouldBlock | ErrorKind::TimedOut => "it does not answer in time".into(),
         _ => why.to_string(),

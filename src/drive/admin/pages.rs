@@ -51,6 +51,6 @@ impl House {
                 return Ok(picture);
             }
         }
-        Err(Reply::error(503, "this node is too busy to show what it holds; ask again"))
+        Err(Reply::error(503, "this node is too busy to show its data; try again"))
     }
 }

@@ -100,7 +100,7 @@ impl Porch {
         let page = &asked.page[..];
         let is_open = !page.starts_with("order ") && !page.starts_with("connections ");
         if !is_open && asked.by.is_none() && !self.house.knows_nodes().await {
-            return json!({ "error": "members prove nothing to each other here; ask at that node's own admin door" });
+            return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin door" });
         }
         let said = match page.split(' ').collect::<Vec<_>>()[..] {
             ["node"] => self.house.itself().await,
@@ -108,7 +108,7 @@ impl Porch {
             ["hour", of, op] => Ok(json!({ "hour": self.house.paces.borrow().hour(of, op) })),
             ["connections", by] => match callers::cost(by) {
                 Some(by) => Ok(self.house.callers(by).await),
-                None => Err("connections cost requests, watches or unread bytes".into()),
+                None => Err("connections can be sorted by requests, watches or unread bytes".into()),
             },
             ["order", method, target] => {
                 let said = self.house.carry_out(method, target).await;
@@ -179,7 +179,7 @@ impl Porch {
             let keep = errand.keep;
             let place = self.guests.enter();
             let reply = match &place {
-                None => Reply::error(503, "too many requests are under way here; ask again"),
+                None => Reply::error(503, "too many requests are pending; try again"),
                 Some(_) => match self.run(errand, &mut stream, &guest).await? {
                     Some(reply) => reply,
                     None => return Ok(()),
@@ -368,7 +368,7 @@ impl Porch {
             Ok(_) => {
                 return Err(Reply::error(
                     409,
-                    "this node has no snapshot yet; ask for one by POST /snapshot",
+                    "this node has no snapshot yet; request one with POST /snapshot",
                 ));
             }
             Err(why) => return Err(Reply::error(503, why)),

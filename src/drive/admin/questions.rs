@@ -67,7 +67,7 @@ impl Questions {
     pub async fn status(&self) -> Result<Status, String> {
         match self.ask(Ask::Status).await? {
             Answer::Status(status) => Ok(*status),
-            other => Err(format!("asked for a status, was told {other:?}")),
+            other => Err(format!("expected a status, received {other:?}")),
         }
     }
 

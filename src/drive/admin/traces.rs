@@ -62,14 +62,15 @@ fn shown(node: u8, batch: &Trace) -> Value {
 impl House {
     /// The traces of this node alone.
     pub async fn own_traces(&self, word: &str) -> Result<Value, String> {
-        let wanted = wanted(word)
-            .ok_or_else(|| format!("{word:?} names no batches; slowest, last, minute-N or batches-N-M do"))?;
+        let wanted = wanted(word).ok_or_else(|| {
+            format!("{word:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")
+        })?;
         let node = self.questions.glance().await?.node.0;
         match self.questions.ask(Ask::Traces(wanted)).await? {
             Answer::Traces(traces) => {
                 Ok(json!({ "traces": traces.iter().map(|batch| shown(node, batch)).collect::<Vec<_>>() }))
             }
-            other => Err(format!("asked for traces, was told {other:?}")),
+            other => Err(format!("expected traces, received {other:?}")),
         }
     }
 

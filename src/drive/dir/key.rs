@@ -38,7 +38,7 @@ impl Dir {
         if let Err(why) = write() {
             unless_full(why).map_err(|why| self.fault(why))?;
             tracing::warn!(
-                "{} has no room for a key, so other members will not carry out orders of this node",
+                "{} has no space for a key, so other members will reject orders from this node",
                 self.path.display()
             );
             return Ok(None);

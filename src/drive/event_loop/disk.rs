@@ -214,7 +214,7 @@ impl EventLoop {
         } else {
             let why = match done.result {
                 ..0 => io::Error::from_raw_os_error(-done.result),
-                _ => io::Error::other(format!("only {} of {} bytes were moved", op.done, op.len)),
+                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.done, op.len)),
             };
             Err(fault(op.cargo.verb(), op.file, op.offset, why))
         };

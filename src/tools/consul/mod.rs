@@ -30,7 +30,8 @@ pub fn run(args: &[String]) -> Result<(), String> {
             return Ok(());
         }
         _ => {
-            return Err("of Consul's commands there is `agent`; for the others use Consul's own program: it speaks to this server"
+            return Err("the only supported Consul command is `agent`; for the others use Consul's own program, which works \
+                with this server"
                 .into());
         }
     };
@@ -83,12 +84,12 @@ fn settle(plan: &mut Plan) -> Result<(), String> {
     if data.join("raft").is_dir() || data.join("serf").is_dir() {
         let shown = data.display();
         return Err(format!(
-            "{shown} holds data that Consul wrote, and nothing is begun beside it. While Consul still runs: `consul snapshot save \
-             FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
+            "{shown} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
+             snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
         ));
     }
     let (cluster, _) = drive::format(&plan.config, false).map_err(|why| why.to_string())?;
-    tracing::info!("{} was empty, and is now that of cluster {cluster}", data.display());
+    tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data.display());
     Ok(())
 }
 
@@ -103,9 +104,10 @@ fn help() -> String {
         names.collect::<String>()
     };
     format!(
-        "Runs a server in Consul's place, by Consul's own flags and agent files (-config-file, -config-dir).\n\nThese are \
-         followed, as flags or in files:\n{}\nThese are refused, with what to do instead:\n{}\nAll others of Consul's are taken, \
-         and said to have no effect. -quorate-config names a file with keys of `quorate serve`.\n",
+        "Runs a server in Consul's place, with Consul's own flags and agent files (-config-file, -config-dir).\n\n\
+         These are supported, as flags or in files:\n{}\nThese are refused, with an error that names an alternative:\n\
+         {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
+         of `quorate serve`.\n",
         flags(|does| matches!(does, keys::Does::Sets(_))),
         flags(|does| matches!(does, keys::Does::Refused(_)))
     )

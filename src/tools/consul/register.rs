@@ -54,5 +54,5 @@ fn put(mut at: SocketAddr, definition: &Definition) -> io::Result<(u16, String)>
     stream.take(64 << 10).read_to_string(&mut answer)?;
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
     let why = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
-    Ok((status.ok_or_else(|| io::Error::other("whoever listens there does not speak HTTP"))?, why.into()))
+    Ok((status.ok_or_else(|| io::Error::other("the response is not HTTP"))?, why.into()))
 }

@@ -28,7 +28,7 @@ pub fn read(args: &[String]) -> Result<Said, Stop> {
     let refused = |why: String| Stop::Refused(why);
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
-            return Err(refused(format!("{arg:?} is no flag; `quorate consul agent -help` lists them")));
+            return Err(refused(format!("{arg:?} is not a flag; `quorate consul agent -help` lists them")));
         };
         let (name, value) =
             name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
@@ -116,7 +116,7 @@ impl Said {
             }
         }
         if !self.unknown.is_empty() {
-            warnings.push(format!("not known here, and without effect: {}", self.unknown.join(", ")));
+            warnings.push(format!("ignoring unknown settings: {}", self.unknown.join(", ")));
         }
         Ok(warnings)
     }

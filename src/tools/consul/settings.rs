@@ -95,7 +95,7 @@ impl Default for Settings {
 type Set = Result<(), String>;
 
 pub fn text(value: &Value, place: &mut String) -> Set {
-    *place = value.as_str().ok_or("is no text")?.into();
+    *place = value.as_str().ok_or("is not a string")?.into();
     Ok(())
 }
 
@@ -107,27 +107,27 @@ pub fn switch(value: &Value, place: &mut bool) -> Set {
 
 pub fn number(value: &Value, place: &mut i64) -> Set {
     let said = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *place = said.ok_or("is no number")?;
+    *place = said.ok_or("is not a number")?;
     Ok(())
 }
 
 pub fn port(value: &Value, place: &mut i64) -> Set {
     number(value, place)?;
-    if *place <= i64::from(u16::MAX) { Ok(()) } else { Err("is no port".into()) }
+    if *place <= i64::from(u16::MAX) { Ok(()) } else { Err("is not a port".into()) }
 }
 
 /// On the command line the values are separated by commas.
 pub fn list(value: &Value, place: &mut Vec<String>) -> Set {
     let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     for one in all {
-        let one = one.as_str().ok_or("is no list of texts")?;
+        let one = one.as_str().ok_or("is not a list of strings")?;
         place.extend(one.split(',').map(|one| one.trim().to_owned()));
     }
     Ok(())
 }
 
 fn seconds(value: &Value) -> Result<u32, String> {
-    let span = span(value.as_str().ok_or("is no span of time, such as 10s")?)?;
+    let span = span(value.as_str().ok_or("is not a duration, such as 10s")?)?;
     Ok((span.0 / 1_000_000_000) as u32)
 }
 
@@ -138,7 +138,7 @@ impl Settings {
     }
 
     pub fn service_ttl(&mut self, value: &Value) -> Set {
-        for (name, ttl) in value.as_object().ok_or("is no object")? {
+        for (name, ttl) in value.as_object().ok_or("is not an object")? {
             self.service_ttls.push(format!("{name}={}", seconds(ttl)?));
         }
         Ok(())
@@ -154,7 +154,7 @@ impl Settings {
     pub fn define(&mut self, value: &Value, is_service: bool) -> Set {
         let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         for body in all {
-            let token = body.as_object().ok_or("is no object")?.get("token").and_then(Value::as_str);
+            let token = body.as_object().ok_or("is not an object")?.get("token").and_then(Value::as_str);
             let path = if is_service { "/v1/agent/service/register" } else { "/v1/agent/check/register" };
             self.definitions.push(Definition {
                 path,
@@ -173,8 +173,9 @@ impl Settings {
         let said = if own.is_empty() { &self.client } else { own };
         let first = said.split_whitespace().next().unwrap_or_default();
         let ip = first.parse::<IpAddr>();
-        let ip =
-            ip.map_err(|_| format!("client_addr: {said:?} is no IP address; write one, without a template"))?;
+        let ip = ip.map_err(|_| {
+            format!("client_addr: {said:?} is not an IP address; templates are not supported")
+        })?;
         Ok(Listen::At(SocketAddr::new(ip, port as u16)))
     }
 
@@ -191,7 +192,7 @@ impl Settings {
             _ => None,
         }
         .ok_or_else(|| {
-            "-members: which of them this server is must follow from -advertise or -bind; or name its `node` in \
+            "-members: cannot tell which member this server is; pass its address as -advertise or -bind, or set `node` in \
              -quorate-config"
                 .into()
         })
@@ -213,8 +214,8 @@ impl Settings {
     /// Checks the settings like `quorate serve`. `more` are the keys of an additional file.
     pub fn plan(mut self, more: config::Args, cores: usize) -> Result<Plan, String> {
         if !self.is_server && !self.is_dev {
-            return Err("-server is missing. There are no client agents here: every server is the agent of all hosts, so have \
-                        clients ask one of them (CONSUL_HTTP_ADDR)"
+            return Err("-server is missing. There are no client agents here: every server acts as the agent of all hosts, so \
+                point clients at a server (CONSUL_HTTP_ADDR)"
                 .into());
         }
         let forgets = self.data.is_empty() && self.is_dev;
@@ -242,9 +243,9 @@ impl Settings {
         let has_own_tls = more.tls_cert.is_some();
         if let Some(key) = self.tls.guards_servers.filter(|_| keys.members.is_some() && !has_own_tls) {
             return Err(format!(
-                "{key} is refused: servers would speak in the clear with each other all the same. Issue each a certificate with \
-                 the name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or take this key out, and \
-                 they prove who they are by -peer-secret"
+                "{key} is refused: it would not encrypt the traffic between servers. Issue each server a certificate with the \
+                 name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or remove this key, and \
+                 authenticate the servers with -peer-secret"
             ));
         }
         let (http, dns) = (self.place(&self.http_at, self.http)?, self.place(&self.dns_at, self.dns)?);
@@ -256,7 +257,7 @@ impl Settings {
         };
         if http == Listen::Off && !self.definitions.is_empty() {
             return Err(
-                "ports.http: services and checks of agent files are registered there; switch it on".into()
+                "ports.http: this port is needed to register the services and checks of agent files; enable it".into()
             );
         }
         keys.data = Some(self.data.into());
@@ -312,7 +313,8 @@ impl Settings {
         let by_anybody =
             https.filter(|at| !at.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
         let open = in_clear.or(by_anybody);
-        warnings.extend(open.map(|at| format!("whoever reaches {at} can read and change everything")));
+        warnings
+            .extend(open.map(|at| format!("any client that reaches {at} can read and change everything")));
         if self.has_acl {
             config.doors.consul.secrets.management = self.management;
         }
@@ -366,10 +368,7 @@ mod tests {
         assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
         assert_eq!(
             plan.warnings,
-            [
-                "ui_config has no effect: there is no web interface",
-                "not known here, and without effect: colour"
-            ]
+            ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"]
         );
     }
 
@@ -414,7 +413,7 @@ mod tests {
             (&["-server"], "", "data_dir cannot be empty"),
             (&["-server", "-data-dir=d", "-bootstrap-expect=3"], "", "-members"),
             (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
-            (&["-dev", "-client={{ GetPrivateIP }}"], "", "without a template"),
+            (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
             (&["-dev", "-https-port=8501"], "", "tls.defaults.cert_file is missing"),
             (
                 &["-dev", "-https-port=1"],
@@ -427,7 +426,7 @@ mod tests {
                 "verify_outgoing = true",
                 "node-ID.quorate",
             ),
-            (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "switch it on"),
+            (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
             (&["-dev", "-colour=red"], "", "-help"),
         ] {
             let why = plan(flags, file).map(|plan| plan.at).unwrap_err();

@@ -40,7 +40,7 @@ impl Part {
         self.is_strict = Some(match &*least {
             "TLSv1_3" | "tls13" => true,
             "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" | "" => false,
-            _ => return Err(format!("{least:?} is no version, such as TLSv1_3")),
+            _ => return Err(format!("{least:?} is not a TLS version, such as TLSv1_3")),
         });
         Ok(())
     }

@@ -289,7 +289,7 @@ impl Node {
     /// The last line of its log.
     pub fn last_words(&self) -> String {
         let text = std::fs::read_to_string(&self.spec.log).unwrap_or_default();
-        text.lines().last().unwrap_or("it said nothing").to_owned()
+        text.lines().last().unwrap_or("it printed nothing").to_owned()
     }
 
     pub fn json(&self) -> serde_json::Value {

@@ -31,12 +31,12 @@ pub fn latency(config: &Config, report: &mut Report) {
     let mut took = match measure(dir) {
         Ok(took) => took,
         Err(why) if why.raw_os_error() == Some(libc::EINVAL) => {
-            let what = format!("the file system of {} takes no direct writes", dir.display());
+            let what = format!("the file system of {} does not support direct writes", dir.display());
             return report.bad("disk", what, "Put the data directory on ext4, xfs or btrfs.");
         }
         Err(why) => {
             let what = format!("nothing can be written in {}: {why}", dir.display());
-            return report.bad("disk", what, "Run this as the user that the node runs as, and see --data.");
+            return report.bad("disk", what, "Run this as the node's user, and check --data.");
         }
     };
     took.sort_unstable();
@@ -48,12 +48,11 @@ pub fn latency(config: &Config, report: &mut Report) {
         millis(worst.as_secs_f64())
     );
     if median > SLOW {
-        let remedy =
-            "Every write waits for that: use a disk with power-loss protection, and let nobody share it.";
+        let remedy = "Every write waits that long: use a dedicated disk with power-loss protection.";
         report.warn("disk", said, remedy);
     } else if median < UNREAL {
         let remedy =
-            "That is memory, or a disk that says so too early: what is written may be lost with the power.";
+            "This is a RAM disk, or a disk that confirms writes too early: a power failure may lose data.";
         report.warn("disk", said, remedy);
     } else {
         report.good("disk", said);
@@ -91,14 +90,18 @@ pub fn space(config: &Config, report: &mut Report) {
     let remedy = "Give the data directory more space (--disk, or its file system).";
     match Room::of_new(bound) {
         Err(TooSmall { needs }) => {
-            let what =
-                format!("{} may take {}, and a node needs {}", dir.display(), bytes(bound), bytes(needs));
+            let what = format!(
+                "{} is limited to {}, but a node needs {}",
+                dir.display(),
+                bytes(bound),
+                bytes(needs)
+            );
             report.bad("space", what, remedy);
         }
         Ok(room) => {
             let log = room.params().log_bytes();
             let said = format!(
-                "{} may take {}, and has taken {}: up to {} for the log, and data of up to {}",
+                "{} is limited to {}, and uses {}: up to {} for the log, and data of up to {}",
                 dir.display(),
                 bytes(bound),
                 bytes(taken),
@@ -106,7 +109,7 @@ pub fn space(config: &Config, report: &mut Report) {
                 bytes(room.state())
             );
             if log < Params::default().log_bytes() / 4 {
-                report.note("space", said, format!("Enough for little data. {remedy}"));
+                report.note("space", said, format!("This is enough only for little data. {remedy}"));
             } else {
                 report.good("space", said);
             }

@@ -12,9 +12,9 @@ pub fn clock(report: &mut Report) {
         (libc::adjtimex(&mut about), about)
     };
     if state == libc::TIME_ERROR || about.status & libc::STA_UNSYNC != 0 {
-        let remedy = "Run chrony or systemd-timesyncd: certificates and the times that clients are shown go by it. In a \
-            container that is the host's affair.";
-        report.warn("clock", "nothing keeps this host's clock synchronised", remedy);
+        let remedy = "Run chrony or systemd-timesyncd: certificate checks and timestamps depend on the clock. For a container, \
+            run it on the host.";
+        report.warn("clock", "this host's clock is not synchronised", remedy);
     } else {
         report.good("clock", format!("it is synchronised, to {} ms at the worst", about.maxerror / 1000));
     }
@@ -23,7 +23,7 @@ pub fn clock(report: &mut Report) {
 pub fn ring(config: &Config, report: &mut Report) {
     match drive::probe_ring() {
         _ if config.runtime == Some(Runtime::Poll) => {
-            report.good("io_uring", "it is not to be used (--runtime poll)")
+            report.good("io_uring", "it is disabled (--runtime poll)")
         }
         Err(why) => {
             let grade = if config.runtime.is_none() { "warning" } else { "bad" };
@@ -48,7 +48,7 @@ pub fn limits(config: &Config, running: Option<u32>, report: &mut Report) {
     match hard(&text, "Max open files") {
         Some(have) if have < files => report.warn(
             "open files",
-            format!("{whose} may have {have} open, and {files} are wanted for all connections that it may take"),
+            format!("{whose} may have {have} open, but needs {files} for its connection limit"),
             format!("Raise the limit by `ulimit -Hn {files}` (LimitNOFILE= in a systemd unit), or lower --connections."),
         ),
         Some(have) => report.good("open files", format!("{whose} may have {have} open, {files} are enough")),

@@ -113,10 +113,10 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
     match &cluster {
         Ok(text) => of_cluster(&serde_json::from_str(text).unwrap_or_default(), &mut report),
         Err(why) if running.is_some() => {
-            report.warn("cluster", format!("the node tells nothing: {why}"), "See its log.");
+            report.warn("cluster", format!("the node does not report its status: {why}"), "See its log.");
         }
         Err(_) => {
-            report.note("cluster", "no node of this configuration runs here: only the host was looked at", "")
+            report.note("cluster", "no node of this configuration runs here: only the host was checked", "")
         }
     }
     let findings = Value::Array(report.0.clone());
@@ -128,10 +128,10 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
     if let Some(file) = &args.bundle {
         let pages = ["/status", "/cluster", "/metrics", "/log"].map(|path| {
             let text = node.as_ref().map_err(String::clone).and_then(|door| page(door, path));
-            (path, text.unwrap_or_else(|why| format!("not to be had: {why}\n")))
+            (path, text.unwrap_or_else(|why| format!("unavailable: {why}\n")))
         });
         bundle::write(file, &config, args.config.as_deref(), &findings, &pages, &args.logs)?;
-        eprintln!("{} is written; look through it before you give it away", file.display());
+        eprintln!("{} is written; review it before you share it", file.display());
     }
     Ok(verdict(&findings))
 }
@@ -196,10 +196,10 @@ fn papers(config: &Config, report: &mut Report) {
     };
     let (now, soon) = (drive::wall_ms(), drive::wall_ms() + admin::SOON_MS);
     for tls::Shown { what, file, until, .. } in shown {
-        let told = format!("the {what} in {} is good until {until}", file.display());
-        let renew = "Renew it: a running node reads it again by itself.";
+        let told = format!("the {what} in {} is valid until {until}", file.display());
+        let renew = "Renew it: a running node reloads it automatically.";
         match date::read(&until) {
-            Some(end) if end < now => report.bad("certificates", format!("{told}: it has ended"), renew),
+            Some(end) if end < now => report.bad("certificates", format!("{told}: it has expired"), renew),
             Some(end) if end < soon => report.warn("certificates", told, renew),
             _ => report.good("certificates", told),
         }

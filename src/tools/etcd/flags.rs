@@ -67,7 +67,7 @@ const DISCOVERY: &str = "there is no discovery; name the members in --initial-cl
 pub const FLAGS: &[Flag] = &[
     sets("name", |s, v| s.text(v, |s| &mut s.name)),
     sets("data-dir", |s, v| s.path(v, |s| &mut s.data)),
-    lacks("wal-dir", "", "log and snapshots lie together in --data-dir"),
+    lacks("wal-dir", "", "the log and snapshots are both stored in --data-dir"),
     idle("snapshot-count"),
     sets("heartbeat-interval", |s, v| s.number(v, |s| &mut s.keys.heartbeat_ms)),
     sets("election-timeout", |s, v| s.number(v, |s| &mut s.keys.patience_ms)),
@@ -79,7 +79,7 @@ pub const FLAGS: &[Flag] = &[
     idle("max-wals"),
     idle_switch("memory-mlock"),
     sets("quota-backend-bytes", |s, v| {
-        let bytes: i64 = v.parse().map_err(|_| "is no number of bytes".to_owned())?;
+        let bytes: i64 = v.parse().map_err(|_| "is not a number of bytes".to_owned())?;
         // 0 selects the default, and negative values no limit.
         s.quota = if bytes == 0 { s.quota } else { bytes.max(0) as u64 };
         Ok(())
@@ -87,8 +87,8 @@ pub const FLAGS: &[Flag] = &[
     idle("backend-bbolt-freelist-type"),
     idle("backend-batch-interval"),
     idle("backend-batch-limit"),
-    lacks("max-txn-ops", "128", "a transaction takes 128 operations"),
-    lacks("max-request-bytes", "1572864", "a request takes 1.5 MiB"),
+    lacks("max-txn-ops", "128", "a transaction may have 128 operations"),
+    lacks("max-request-bytes", "1572864", "a request may have 1.5 MiB"),
     idle("max-concurrent-streams"),
     idle("grpc-keepalive-min-time"),
     idle("grpc-keepalive-interval"),
@@ -146,8 +146,8 @@ pub const FLAGS: &[Flag] = &[
     sets("cert-file", |s, v| s.path(v, |s| &mut s.clients.cert)),
     sets("key-file", |s, v| s.path(v, |s| &mut s.clients.key)),
     switches("client-cert-auth", |s, v| s.switch(v, |s| &mut s.clients.demands)),
-    lacks("client-cert-file", "", "nobody is dialled with it"),
-    lacks("client-key-file", "", "nobody is dialled with it"),
+    lacks("client-cert-file", "", "the node makes no client connections"),
+    lacks("client-key-file", "", "the node makes no client connections"),
     sets("client-crl-file", |s, v| s.path(v, |s| &mut s.clients.crl)),
     sets("client-cert-allowed-hostname", |s, v| s.list(v, |s| &mut s.clients.hosts)),
     // Only in the configuration file.
@@ -164,7 +164,7 @@ pub const FLAGS: &[Flag] = &[
     sets("peer-cert-allowed-hostname", |s, v| s.list(v, |s| &mut s.peers.hosts)),
     switches("peer-auto-tls", |s, v| s.switch(v, |s| &mut s.peers.is_made)),
     sets("self-signed-cert-validity", |s, v| {
-        s.years = v.parse().ok().filter(|years| *years > 0).ok_or("is no number of years")?;
+        s.years = v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
         Ok(())
     }),
     sets("peer-crl-file", |s, v| s.path(v, |s| &mut s.peers.crl)),
@@ -236,8 +236,8 @@ pub const FLAGS: &[Flag] = &[
     switches("enable-v2", |s, v| s.switch(v, |s| &mut s.has_v2)),
     refused_switch(
         "force-new-cluster",
-        "it may forget writes that were acknowledged; make a cluster of a snapshot (`etcdctl snapshot save`, then `quorate \
-         import etcd`), or let a majority return",
+        "it may lose acknowledged writes; create a cluster from a snapshot (`etcdctl snapshot save`, then `quorate import \
+         etcd`), or bring a majority back",
     ),
     refused_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
     // Additional to etcd's.

@@ -36,10 +36,9 @@ pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
                     "the members do not know {own}; add it first: etcdctl member add {} --peer-urls={own}",
                     plan.config.doors.etcd.name.as_deref().unwrap_or_default()
                 ),
-                false => format!(
-                    "no member that --initial-cluster names says who the members are: {}",
-                    said.join("; ")
-                ),
+                false => {
+                    format!("no member in --initial-cluster returned the member list: {}", said.join("; "))
+                }
             });
         }
         std::thread::sleep(Duration::from_millis(200));

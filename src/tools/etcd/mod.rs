@@ -59,7 +59,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
 pub fn configuration(args: &[String]) -> Result<Config, String> {
     plan(args).map(|plan| plan.config).map_err(|stop| match stop {
         Stop::Usage(why) | Stop::Refused(why) => why,
-        Stop::Help | Stop::Version => "behind -- stand the flags of `quorate etcd`".into(),
+        Stop::Help | Stop::Version => "expected the flags of `quorate etcd` after --".into(),
     })
 }
 
@@ -97,10 +97,10 @@ fn set(said: Said) -> Result<(Settings, Vec<String>), String> {
         }
     }
     if !idle.is_empty() {
-        warnings.push(format!("nothing is to be tuned here by --{}", idle.join(", --")));
+        warnings.push(format!("ignoring tuning flags that do not apply: --{}", idle.join(", --")));
     }
     if !said.unknown.is_empty() {
-        warnings.push(format!("not known here, and without effect: {}", said.unknown.join(", ")));
+        warnings.push(format!("ignoring unknown settings: {}", said.unknown.join(", ")));
     }
     Ok((settings, warnings))
 }
@@ -122,7 +122,7 @@ fn settle(plan: &mut Plan) -> Result<(), String> {
     }
     let (cluster, _) = drive::format(&plan.config, plan.joins).map_err(|e| e.to_string())?;
     tracing::info!(
-        "{} was empty, and is now that of node {} of cluster {cluster}",
+        "{} was empty, and has been formatted for node {} of cluster {cluster}",
         data.display(),
         plan.config.node
     );
@@ -136,7 +136,7 @@ fn was_etcds(plan: &Plan) -> String {
         false => ", on every member with the same file",
     };
     format!(
-        "{data} holds data that etcd wrote, and nothing is begun beside it. Take it over{everybody}: `quorate import etcd \
+        "{data} holds data that etcd wrote, so the node will not start there. Import it{everybody}: `quorate import etcd \
          {data}/member/snap/db -- FLAGS`, with the flags of this command, then start again"
     )
 }
@@ -147,8 +147,9 @@ fn help() -> String {
         names.collect::<String>()
     };
     format!(
-        "Runs a node in etcd's place, by etcd's own flags, ETCD_ variables or --config-file.\n\nThese are followed:\n{}\n\
-         These are refused, with what to do instead:\n{}\nAll others of etcd's are taken, and said to have no effect.\n\
+        "Runs a node in etcd's place, with etcd's own flags, ETCD_ variables or --config-file.\n\n\
+         These are supported:\n{}\nThese are refused, with an error that names an alternative:\n\
+         {}\nAll other etcd flags are accepted and reported as having no effect.\n\
          --quorate-config names a file with keys of `quorate serve`, such as disk, admin and peer-secret.\n",
         names(|does| matches!(does, Does::Sets(_))),
         names(|does| matches!(does, Does::Refused(_)))

@@ -130,12 +130,12 @@ fn checked(flag: &Flag, value: String) -> Result<String, String> {
 
 /// The keys are the names of the flags, except in the two groups for certificates.
 fn from_yaml(text: &str) -> Result<Said, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|why| format!("it is no YAML: {why}"))?;
+    let documents = YamlLoader::load_from_str(text).map_err(|why| format!("it is not valid YAML: {why}"))?;
     let mut said = Said::default();
     let keys = match documents.into_iter().next() {
         None | Some(Yaml::Null) => return Ok(said),
         Some(Yaml::Hash(keys)) => keys,
-        Some(_) => return Err("it is no list of keys and values".into()),
+        Some(_) => return Err("it is not a mapping of keys to values".into()),
     };
     for (key, value) in keys {
         let Some(key) = key.into_string() else { continue };
@@ -148,7 +148,9 @@ fn from_yaml(text: &str) -> Result<Said, String> {
                 continue;
             }
         };
-        let Yaml::Hash(inner) = value else { return Err(format!("{key} is no list of keys and values")) };
+        let Yaml::Hash(inner) = value else {
+            return Err(format!("{key} is not a mapping of keys to values"));
+        };
         for (name, value) in inner {
             let Some(name) = name.into_string() else { continue };
             let flag = match (&name[..], group) {

@@ -132,7 +132,7 @@ impl Settings {
     }
 
     pub fn number(&mut self, value: &str, place: fn(&mut Settings) -> &mut Option<u64>) -> Set {
-        *place(self) = Some(value.parse().map_err(|_| "is no number".to_owned())?);
+        *place(self) = Some(value.parse().map_err(|_| "is not a number".to_owned())?);
         Ok(())
     }
 }
@@ -144,7 +144,7 @@ impl Settings {
         match (number, self.keeps_revisions) {
             (Some(0), _) => Ok(Keep::All),
             (Some(revisions), true) => Ok(Keep::Revisions(revisions)),
-            (None, true) => Err(why("is no number of revisions".into())),
+            (None, true) => Err(why("is not a number of revisions".into())),
             (Some(hours), false) => Ok(Keep::Span(hours.saturating_mul(3_600_000_000_000))),
             (None, false) => span(&self.retention).map(|span| Keep::Span(span.0)).map_err(why),
         }
@@ -172,13 +172,13 @@ impl Files {
     /// `None`: none of these URLs uses TLS.
     fn paths(&self, urls: &[&Url], prefix: &str, is_strict: bool) -> Result<Option<tls::Paths>, String> {
         let Some(url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
-        let lacks = |what: &str| format!("--{prefix}{what} is missing: {url} is in TLS");
+        let lacks = |what: &str| format!("--{prefix}{what} is missing: {url} uses TLS");
         let cert = self.cert.clone().ok_or_else(|| lacks("cert-file"))?;
         let key = self.key.clone().ok_or_else(|| lacks("key-file"))?;
         let proves = self.demands || self.crl.is_some() || !self.names.is_empty() || !self.hosts.is_empty();
         if self.ca.is_none() && (proves || !prefix.is_empty()) {
             return Err(format!(
-                "--{prefix}trusted-ca-file is missing: it says whose certificates are let in at {url}"
+                "--{prefix}trusted-ca-file is missing: it is needed to verify certificates at {url}"
             ));
         }
         let names = match (self.names.is_empty(), self.hosts.is_empty()) {
@@ -208,7 +208,7 @@ impl Files {
         }
         if self.demands || self.crl.is_some() || !self.names.is_empty() || !self.hosts.is_empty() {
             return Err(format!(
-                "--{prefix}auto-tls asks nobody for a certificate, and other flags say who may come in by his; give \
+                "--{prefix}auto-tls does not request certificates, but other flags restrict access by certificate; give \
                  --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
             ));
         }
@@ -293,8 +293,8 @@ impl Settings {
         let open = listen.iter().find(|(by, at)| *by == Listener::PEERS && !at.ip().is_loopback());
         if let Some((_, at)) = open.filter(|_| !is_proven) {
             warnings.push(format!(
-                "members need no certificate at {at}, as the flags say: whoever reaches it can pass for one; use https with \
-                 --peer-trusted-ca-file, or give all members a peer-secret by --quorate-config"
+                "with these flags, members need no certificate at {at}: any client that reaches it can pose as a member; use \
+                 https with --peer-trusted-ca-file, or give all members a peer-secret by --quorate-config"
             ));
         }
 

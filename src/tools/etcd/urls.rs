@@ -22,12 +22,12 @@ impl std::str::FromStr for Url {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Url, String> {
-        let (scheme, place) = text.split_once("://").ok_or_else(|| format!("{text:?} is no URL"))?;
+        let (scheme, place) = text.split_once("://").ok_or_else(|| format!("{text:?} is not a URL"))?;
         let is_tls = match scheme {
             "http" => false,
             "https" => true,
             "unix" | "unixs" => {
-                return Err(format!("{text}: there are no sockets in files here; use http or https"));
+                return Err(format!("{text}: Unix sockets are not supported; use http or https"));
             }
             _ => return Err(format!("{text}: its scheme is neither http nor https")),
         };

@@ -48,7 +48,7 @@ pub fn run(args: Args) -> Result<(), String> {
     let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
     println!("{} up to index {}", counted(&importer.taken), importer.last_index);
     if !importer.left_out.is_empty() {
-        println!("left out, since there is no place for them: {}", counted(&importer.left_out));
+        println!("skipped as unsupported: {}", counted(&importer.left_out));
     }
     println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
     Ok(())

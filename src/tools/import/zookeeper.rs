@@ -20,7 +20,7 @@ use crate::tools::zoo_cfg;
 pub struct Args {
     /// `dataDir` of the server.
     datadir: PathBuf,
-    /// `dataLogDir`, if it is another.
+    /// `dataLogDir`, if it differs from `dataDir`.
     datalogdir: Option<PathBuf>,
     /// Whether sessions and their ephemeral nodes are kept, so that clients can resume them, or dropped.
     #[arg(long, value_enum, default_value = "keep")]
@@ -102,7 +102,7 @@ pub fn read(
         && zxid >> 32 == start >> 32
     {
         return Err(format!(
-            "{}: the log begins at zxid 0x{zxid:x} and the snapshot ends at 0x{start:x}; what lies between is missing",
+            "{}: the log begins at zxid 0x{zxid:x} and the snapshot ends at 0x{start:x}; the transactions in between are missing",
             path.display()
         ));
     }
@@ -111,7 +111,7 @@ pub fn read(
     }
     if state.digest_holds() == Some(false) {
         warn(format!(
-            "the tree's digest at zxid 0x{:x} is not the one that the log says; the server may have said so too \
+            "the tree's digest at zxid 0x{:x} does not match the log; the server may have reported this too \
              (digest_mismatches_count)",
             state.zxid
         ));
@@ -147,7 +147,7 @@ fn newest_snapshot(data: &Path, warn: &mut impl FnMut(String)) -> Result<Option<
     for (zxid, path) in numbered(data, "snapshot.")?.into_iter().rev() {
         if path.extension().is_some_and(|end| end == "gz" || end == "snappy") {
             return Err(format!(
-                "{}: compressed snapshots are not read; unpack it beside the others, without its ending",
+                "{}: compressed snapshots are not supported; unpack it in the same directory, without its extension",
                 path.display()
             ));
         }

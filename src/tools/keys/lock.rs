@@ -109,7 +109,7 @@ impl Held<'_> {
                     return Ok(None);
                 }
                 if !self.keep() {
-                    return Err("no server was heard for too long: the place in the queue is lost"
+                    return Err("no server responded in time: the place in the queue is lost"
                         .to_owned()
                         .into());
                 }

@@ -19,10 +19,9 @@ use serde_json::{Map, Value, json};
 use crate::tools::nodes::named_in;
 
 /// The exit statuses, for scripts.
-pub const STATUS: &str = "\
-Exit status: 0 done; 1 not done; 2 wrong arguments. Of the commands on keys also 3: there is no such key, or a condition does
-not hold; 4: nobody knows whether it was done. Of `status` and `doctor` 0: all is well; 1: clients are affected, or nobody
-answers; 3: it works, and something wants to be looked after.";
+pub const STATUS: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
+    Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is unknown.\n\
+    `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.";
 
 /// There is no such key, or a condition does not hold.
 const NO: u8 = 3;
@@ -239,7 +238,7 @@ fn in_json(kv: &Kv, with_value: bool) -> Value {
 
 /// Parses a lease's id in the notation of etcdctl.
 fn lease_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| "a lease is called by a hexadecimal number".into())
+    u64::from_str_radix(text, 16).map_err(|_| "a lease id is a hexadecimal number".into())
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl From<Action> for Step {
 
 fn parsed(text: &str) -> Result<Txn, String> {
     let form: Form = serde_json::from_str(text)
-        .map_err(|why| format!("standard input is no transaction: {why}; see quorate txn --help"))?;
+        .map_err(|why| format!("standard input is not a transaction: {why}; see quorate txn --help"))?;
     let compares = form.conditions.into_iter().map(Condition::compare).collect::<Result<_, _>>()?;
     let steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
     Ok(Txn { nodes: vec![Node { compares, then: steps(form.then), otherwise: steps(form.otherwise) }] })
@@ -156,8 +156,8 @@ mod tests {
         for (text, why) in [
             (r#"{"if":[{"key":"a"}]}"#, "needs one of"),
             (r#"{"if":[{"key":"a","value":"x","version":1}]}"#, "needs one of"),
-            (r#"{"then":[{"put":"a"}]}"#, "no transaction"),
-            (r#"{"than":[]}"#, "no transaction"),
+            (r#"{"then":[{"put":"a"}]}"#, "not a transaction"),
+            (r#"{"than":[]}"#, "not a transaction"),
         ] {
             assert!(parsed(text).unwrap_err().contains(why), "{text}");
         }

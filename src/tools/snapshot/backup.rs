@@ -51,7 +51,7 @@ impl Kept {
                 Ok(()) => every.saturating_sub(begun.elapsed()),
                 Err(why) => {
                     let again = (every / 10).clamp(AGAIN.0, AGAIN.1);
-                    eprintln!("quorate: no backup was made, another try follows in {again:?}: {why}");
+                    eprintln!("quorate: no backup was made, retrying in {again:?}: {why}");
                     again
                 }
             };
@@ -71,7 +71,7 @@ impl Kept {
                 fs::remove_dir_all(&folder).map_err(at)?;
                 done
             }
-            (None, None) => Err("where to? Name a file, or a folder by --to".into()),
+            (None, None) => Err("no destination; name a file, or a folder with --to".into()),
         }
     }
 
@@ -87,7 +87,7 @@ impl Kept {
             for old in surplus(folder, &family(&trailer), keep as usize).map_err(at)? {
                 // A failure here does not affect the new backup.
                 if let Err(why) = fs::remove_file(&old) {
-                    eprintln!("quorate: an old backup stays: {}: {why}", old.display());
+                    eprintln!("quorate: cannot remove an old backup: {}: {why}", old.display());
                 }
             }
         }
@@ -106,7 +106,7 @@ fn hand_over(command: &str, part: &Path, existing: bool, nodes: &Nodes) -> Resul
             println!("{}", save::told(Path::new(&name), &trailer, &from));
             Ok(())
         }
-        status => Err(format!("`{command}` has not taken {name}: {status}")),
+        status => Err(format!("`{command}` failed for {name}: {status}")),
     }
 }
 

@@ -77,11 +77,11 @@ fn look(path: &Path) -> Result<(Lone, Trailer), String> {
     read.transpose().map_err(|e| at(&e))?;
     match Trailer::decode(&last) {
         Ok(Some(trailer)) => Ok((Lone { path: path.to_owned(), file, index: trailer.index }, trailer)),
-        Ok(None) => {
-            Err(at(&"no whole snapshot: its last page is none's; it was cut short, or is another file"))
-        }
+        Ok(None) => Err(at(
+            &"not a complete snapshot: it has no trailer; it was cut short, or is another kind of file",
+        )),
         Err((found, wrote)) => {
-            Err(at(&format!("its format, {found}, is another than this build's; use `snapshot` of {wrote}")))
+            Err(at(&format!("this build does not read its format, {found}; use `snapshot` of {wrote}")))
         }
     }
 }

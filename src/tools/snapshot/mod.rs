@@ -60,7 +60,7 @@ pub fn run(args: Args) -> Result<(), String> {
             let (lone, checked, machine) = lone::load(&file)?;
             let (records, bytes) = machine.size();
             println!(
-                "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: whole",
+                "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
                 lone.path.display(),
                 checked.trailer.cluster,
                 checked.trailer.index

@@ -58,7 +58,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     let (_, checked, mut machine) = lone::load(&args.file)?;
     let cluster = checked.trailer.cluster;
     let base = snapshot::base_of(&checked.seal)
-        .ok_or_else(|| of(&args.file, &"it is of a build whose snapshots no log can follow"))?;
+        .ok_or_else(|| of(&args.file, &"it comes from a build whose snapshots do not support replay"))?;
     let in_log = |why: &dyn std::fmt::Display| of(&args.log, why);
     let dir = Dir::open_read_only(&args.log).map_err(|why| why.to_string())?;
     let mut media = Files::new(Arc::new(dir));
@@ -75,7 +75,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     });
     written.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
     println!(
-        "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches behind {}",
+        "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",
         args.to.display(),
         last.base.index,
         last.base.epoch,
@@ -142,7 +142,7 @@ fn replay(
         }
         if head.prev != reached.base.chain {
             return Err(format!(
-                "batch {index} follows another history than the snapshot's: this log was not its cluster's at the time"
+                "batch {index} follows another history than the snapshot's: use a log of the cluster that took the snapshot"
             ));
         }
         apply(machine, &batch, &mut effects)?;

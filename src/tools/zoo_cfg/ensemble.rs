@@ -103,7 +103,7 @@ impl Ensemble {
         let is_open = !self.listen.ip().is_loopback() && !is_proven;
         Ok(is_open.then(|| {
             format!(
-                "whoever reaches {} can pass for a member, as at ZooKeeper's own quorum port; give all members the same \
+                "any client that reaches {} can pose as a member, as at ZooKeeper's own quorum port; give all members the same \
                  --peer-secret FILE, or certificates",
                 self.listen
             )

@@ -68,7 +68,7 @@ def main(program, shots=None):
         home = f"http://{nodes[0]['admin']}/"
 
         browser.driver.get(home)
-        browser.sees("and all is well", "3 of 3 members", "No client has asked anything")
+        browser.sees("and all is well", "3 of 3 members", "No client requests")
         browser.look("empty-overview")
         browser.driver.get(home + "#/data")
         browser.sees("zookeeper", "czxid", "world:anyone")
@@ -98,7 +98,7 @@ def main(program, shots=None):
         browser.driver.get(f"http://{leading['admin']}/")
         browser.sees(f"live from node {leader}")
         os.kill(leading["pid"], signal.SIGKILL)
-        browser.sees(f"since node {leader} fell silent", f"Node {leader} is silent", "one more voter", seconds=15)
+        browser.sees(f"since node {leader} stopped responding", f"Node {leader} is silent", "one more voter", seconds=15)
         assert leading["admin"] not in browser.driver.current_url
         browser.look("broken-overview")
         follower = next(node for node in nodes if node["id"] != leader and node["admin"] not in browser.driver.current_url)
@@ -155,7 +155,7 @@ def pages(browser, home):
     for _ in range(4):
         driver.switch_to.active_element.send_keys(Keys.TAB)
         stops.append(driver.switch_to.active_element.text)
-    assert stops == ["To the content", "quorate", "Overview", "Latency"], stops
+    assert stops == ["Skip to content", "quorate", "Overview", "Latency"], stops
     driver.switch_to.active_element.send_keys(Keys.TAB)
     driver.switch_to.active_element.send_keys(Keys.ENTER)
     browser.sees("Consul services")

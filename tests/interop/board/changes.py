@@ -80,11 +80,11 @@ def clients(browser, home, nodes):
     driver.find_element(By.LINK_TEXT, path).click()
     browser.sees("holds it", f"{waiter.client_id[0]:x}")
     browser.press(f"End {holder.client_id[0]:x}")
-    browser.sees("has to begin anew")
+    browser.sees("must open a new one")
     browser.look("dialog-session")
     assert not lost.is_set() and not acquired.is_set(), "nobody has agreed yet"
     browser.press("End the session", "dialog")
-    browser.sees("It is over.")
+    browser.sees("has ended.")
     assert lost.wait(10) and acquired.wait(10)
     browser.press("Close", "dialog")
     holder.stop()
@@ -94,7 +94,7 @@ def clients(browser, home, nodes):
     driver.get(home + "#/clients/leases")
     browser.press(f"End lease {lease:x}")
     browser.press("End the lease", "dialog")
-    browser.sees("It is over.")
+    browser.sees("has ended.")
     assert "kvs" not in etcd(node, "kv/range", key=b"leased")
     browser.press("Close", "dialog")
 
@@ -102,7 +102,7 @@ def clients(browser, home, nodes):
     driver.get(home + "#/clients/connections?by=watches")
     browser.press(f"End the connection from 127.0.0.1:{port}")
     browser.press("End the connection", "dialog")
-    browser.sees("has hung up")
+    browser.sees("has closed the connection")
     browser.press("Close", "dialog")
     within(10, "the client comes back", lambda: waiter._connection._socket.getsockname()[1] != port and waiter.exists("/jobs"))
     waiter.stop()
@@ -118,7 +118,7 @@ def operate(browser, home, admin):
     browser.sees(f"Node {leader} leads.", "Each write needs 2 of 3 voters: 1 may fail.")
     browser.look("busy-operate")
     browser.press(f"Make it lead: node {heir}")
-    browser.sees("hands over", "The quorum stays as it is.")
+    browser.sees("transfers leadership", "The quorum does not change.")
     browser.look("dialog-transfer")
     browser.press("Cancel", "dialog")
     assert not driver.find_elements(By.TAG_NAME, "dialog") and cluster()["leader"] == leader
@@ -144,7 +144,7 @@ def operate(browser, home, admin):
     browser.press("Cancel", "dialog")
     browser.press("Remove: node 4")
     browser.press("Remove node 4", "dialog")
-    browser.sees("is no member any more")
+    browser.sees("is no longer a member")
     browser.press("Close", "dialog")
     within(10, "three members", lambda: len(cluster()["members"]) == 3)
     # Wait for the page to update, because the buttons below the row will move.
@@ -153,7 +153,7 @@ def operate(browser, home, admin):
 
     browser.press("Take a snapshot…")
     browser.press("Take a snapshot", "dialog")
-    browser.sees("It will be of batch")
+    browser.sees("The snapshot will end at batch")
     browser.press("Close", "dialog")
     browser.sees("Download the newest", seconds=30)
     link = driver.find_element(By.LINK_TEXT, "Download the newest").get_attribute("href")
@@ -169,7 +169,7 @@ def reader(browser, cluster, id):
     cluster.restart(id)
     admin = next(node["admin"] for node in cluster.nodes() if node["id"] == id)
     browser.driver.get(f"http://{admin}/#/operate")
-    browser.sees("You may look, and change nothing here", "Each write needs 2 of 3 voters")
+    browser.sees("This dashboard is read-only", "Each write needs 2 of 3 voters")
     buttons = browser.driver.find_elements(By.XPATH, "//main//button")
     assert not buttons, [button.text for button in buttons]
     browser.look("reader-operate")
@@ -193,7 +193,7 @@ def survive(browser, cluster):
         browser.driver.get(f"http://{admin}/#/{path}")
         browser.sees(f"live from node {id}", words)
         cluster.kill(id)
-        browser.sees(f"since node {id} fell silent", words, seconds=20)
+        browser.sees(f"since node {id} stopped responding", words, seconds=20)
         # On a busy machine the page may also skip a node that responds late.
         moved = lambda: admin not in browser.driver.current_url and f"#/{path}" in browser.driver.current_url
         within(10, f"{path} at another node", moved)

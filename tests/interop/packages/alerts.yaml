@@ -75,7 +75,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: restless, severity: warning }
             exp_annotations:
-              summary: "restless goes on changing its leader"
+              summary: "restless keeps changing its leader"
               runbook: docs/alarms.md#quorateelectsoften
       - eval_time: 30m
         alertname: QuorateMembersCutOff
@@ -96,14 +96,14 @@ tests:
         exp_alerts:
           - exp_labels: { job: well, instance: full, severity: critical }
             exp_annotations:
-              summary: "well refuses what adds data: no majority has disk space for it"
+              summary: "well refuses writes that add data: no majority has disk space for them"
               runbook: docs/alarms.md#quoraterefusesdata
       - eval_time: 30m
         alertname: QuorateStateNearlyFull
         exp_alerts:
           - exp_labels: { job: well, instance: nearly, severity: warning }
             exp_annotations:
-              summary: "nearly has room for little more data"
+              summary: "nearly is running out of space for data"
               runbook: docs/alarms.md#quoratestatenearlyfull
       - eval_time: 30m
         alertname: QuorateDiskSlow
@@ -117,19 +117,19 @@ tests:
         exp_alerts:
           - exp_labels: { job: well, instance: damaged, severity: warning }
             exp_annotations:
-              summary: "The disk of damaged has lost or changed what was written"
+              summary: "The disk of damaged has lost or corrupted data"
               runbook: docs/alarms.md#quoratediskdamaged
       - eval_time: 30m
         alertname: QuorateConnectionsNearlyFull
         exp_alerts:
           - exp_labels: { job: well, instance: crowded, loop: core, severity: warning }
             exp_annotations:
-              summary: "crowded will soon turn clients away"
+              summary: "crowded is near its connection limit"
               runbook: docs/alarms.md#quorateconnectionsnearlyfull
       - eval_time: 30m
         alertname: QuorateCertificateEnds
         exp_alerts:
           - exp_labels: { job: well, instance: late, what: certificate, file: b.pem, severity: warning }
             exp_annotations:
-              summary: "b.pem of late is good for 1d 0h 0m 0s"
+              summary: "b.pem of late expires in 1d 0h 0m 0s"
               runbook: docs/alarms.md#quoratecertificateends

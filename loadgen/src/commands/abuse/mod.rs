@@ -130,7 +130,7 @@ impl Siege {
         let mut load = args.load.clone();
         if !load.phases.is_empty() || load.rate <= 0.0 {
             return Err(
-                "the good clients have one --rate: their phases are before, with and after the crowd".into(),
+                "well-behaved clients need a single --rate, because the run has its own phases: before, during and after the abuse".into(),
             );
         }
         if load.secs == 0 || load.secs > SECS_MAX || args.quiet == 0 || args.settle == 0 {
@@ -141,12 +141,12 @@ impl Siege {
             [args.quiet, load.secs, args.settle, args.quiet].map(|secs| Phase { secs, rate }).into();
         let plan = run::choose_servers(Plan::of(&args.place, &load)?)?;
         if plan.job.is_some() || plan.harm.is_some() {
-            return Err("this workload has steps of its own; take one of reads and writes".into());
+            return Err("this workload is scripted; choose a plain read/write workload".into());
         }
         let far = plan.servers.iter().find(|server| !server.ip().is_loopback());
         if let (Some(far), false) = (far, args.beyond_loopback) {
             return Err(format!(
-                "{far} is not on this machine; if it is yours to harm, pass --beyond-loopback"
+                "{far} is not on this machine; if it is your own server and may be disrupted, pass --beyond-loopback"
             ));
         }
         mob::allow_files(crowd + plan.conns)?;
@@ -172,7 +172,7 @@ impl Crowd {
                 Protocol::Native => Mob::<native::Native>::stay(orders, gone),
                 Protocol::Etcd => Mob::<etcd::Etcd>::stay(orders, gone),
                 Protocol::Consul => Mob::<consul::Consul>::stay(orders, gone),
-                Protocol::Dns => return Err("no crowd asks DNS".into()),
+                Protocol::Dns => return Err("abuse does not support DNS; choose another --target".into()),
             }
             .map_err(|error| format!("the crowd: {error}"))
         });
@@ -233,14 +233,14 @@ pub fn command(args: &Abuse) -> Result<Exit, Failure> {
     let measured = run::run(plan, None, &mut gate);
     gate.end();
     let measured = measured.map_err(Failure::from)?;
-    let deeds = gate.deeds.unwrap_or_else(|| Err("the run ended before the crowd came".into()));
+    let deeds = gate.deeds.unwrap_or_else(|| Err("the run ended before the abuse began".into()));
     let findings = Findings::of(&siege, &measured, deeds, gate.servers.report());
     let mut json = output::json(plan, &measured, None);
     json["abuse"] = findings.json(&siege);
     if let Some(dir) = &args.results
         && let Err(error) = results::write(dir, plan, &measured, &json)
     {
-        eprintln!("loadgen: {}: {error}; the figures printed here are not stored whole", dir.display());
+        eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
         return Ok(Exit::Partial);
     }
     if args.json {

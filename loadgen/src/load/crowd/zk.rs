@@ -110,7 +110,7 @@ impl Talk for Zk {
                 }
                 XID_NOTICE => events.push(Event::Fired),
                 _ => {
-                    let stray = || Malformed("a reply that nobody asked for".into());
+                    let stray = || Malformed("an unexpected reply".into());
                     let (tag, kind) = self.asked.pop_front().ok_or_else(stray)?;
                     if code == 0 && kind == MULTI {
                         code = first_error(body);

@@ -52,7 +52,7 @@ impl<T> Agent<T> {
     pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, Malformed> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.ready {
-                let stray = || Malformed("an answer that nobody asked for".into());
+                let stray = || Malformed("an unexpected response".into());
                 return Ok(Some((self.asked.pop_front().ok_or_else(stray)?, response)));
             }
             if response.status != 200 {

@@ -31,15 +31,15 @@ const most = (rows, all, one) =>
 const button = (may, name, act) =>
   (may.operate ? el("button", { onclick: act, "aria-label": `End ${name}` }, "End…") : null);
 
-const done = async (path, words) => ((await order("DELETE", path)) ? words : "It is under way.");
+const done = async (path, words) => ((await order("DELETE", path)) ? words : "The change is in progress.");
 
 const endSession = (id, words) => propose(`End session ${id}?`, [
-  words, "Its client learns that the session is over, and has to begin anew. The quorum stays as it is.",
-], "End the session", () => done(`/session/${id}`, "It is over."));
+  words, "Its client sees the session expire and must open a new one. The quorum does not change.",
+], "End the session", () => done(`/session/${id}`, "The session has ended."));
 
 const endLease = (id, words) => propose(`End lease ${id}?`, [
-  words, "Its client learns that the lease is gone. The quorum stays as it is.",
-], "End the lease", () => done(`/lease/${id}`, "It is over."));
+  words, "Its client learns that the lease is gone. The quorum does not change.",
+], "End the lease", () => done(`/lease/${id}`, "The lease has ended."));
 
 const PAGES = {
   async connections(may, query) {
@@ -47,11 +47,11 @@ const PAGES = {
     const { rows, doors, silent } = await ask(`/connections?by=${by}`);
     const all = Object.values(doors).reduce((sum, one) => sum + one, 0);
     const end = ({ id, from, node }) => propose(`End the connection from ${from}?`, [
-      `Node ${node} hangs up. What was asked and not answered may or may not have been done, as after any lost connection.`,
-      "Most clients connect again at once, and keep their session, leases and locks if they do so in time. The quorum stays as it is.",
-    ], "End the connection", () => done(`/connection/${id}`, `Node ${node} has hung up.`));
+      `Node ${node} closes the connection. Pending requests may or may not take effect, as after any lost connection.`,
+      "Most clients connect again at once, and keep their session, leases and locks if they do so in time. The quorum does not change.",
+    ], "End the connection", () => done(`/connection/${id}`, `Node ${node} has closed the connection.`));
     return [
-      el("p", {}, all ? Object.entries(doors).map(([door, many]) => `${DOORS[door] ?? door} ${number(many)}`).join(" · ") : "Nobody is connected."),
+      el("p", {}, all ? Object.entries(doors).map(([door, many]) => `${DOORS[door] ?? door} ${number(many)}`).join(" · ") : "No clients are connected."),
       el("p", { class: "sorts" }, "Most ", COSTS.map(([name, title]) =>
         el("a", { href: `#/clients/connections?by=${name}`, "aria-current": name === by ? "true" : null }, title))),
       rows.length
@@ -67,7 +67,7 @@ const PAGES = {
         ], rows)
         : null,
       most(rows, all, "connection"),
-      silent.length ? el("p", { class: "note" }, `Without those of node ${silent.join(", ")}, which does not answer.`) : null,
+      silent.length ? el("p", { class: "note" }, `This omits the connections of node ${silent.join(", ")}, which does not answer.`) : null,
     ];
   },
 
@@ -135,7 +135,7 @@ const PAGES = {
           [of === "keys" ? "since revision" : "sequence number", (one) => number(one.came), "number"],
           ...(may.operate ? [["change", (one) => button(may, one.id, () => holder({ of, name: at, holder: one.id })), "gap"]] : []),
         ], rows)
-        : el("p", { class: "quiet" }, "Nobody holds it any more."),
+        : el("p", { class: "quiet" }, "The lock is no longer held."),
       most(rows, all, "client"),
     ];
   },
@@ -144,5 +144,5 @@ const PAGES = {
 /// Ends the holder of a place in a lock's queue: a session or a lease.
 function holder({ of, name, holder: id }) {
   if (of === "keys") return endLease(id, `Its place in line for ${text(name)} is given up, and all its other keys are deleted.`);
-  endSession(id, `Its place in line for ${text(name)} is given up, and so is all else that it holds.`);
+  endSession(id, `Its place in line for ${text(name)} is released, along with everything else that it holds.`);
 }

@@ -65,7 +65,7 @@ const PAGES = {
           ["lease", (one) => one.lease ?? "–", "number"],
           ["value", (one) => bytes(one.length), "number"],
         ], rows)
-        : el("p", { class: "note" }, "No key begins like this."),
+        : el("p", { class: "note" }, "No key has this prefix."),
       onward("keys", wish.at, wish.after, next),
       el("p", { class: "note" }, `Revision ${number(revision)}; ` +
         (compacted ? `history is kept from revision ${number(compacted)} on.` : "all history is kept.")),
@@ -105,7 +105,7 @@ const PAGES = {
           ["instances", many, "number"],
           ["failing", (one) => [number(one.failing), one.failing ? "bad" : null], "number"],
         ], rows)
-        : el("p", { class: "note" }, "No service begins like this."),
+        : el("p", { class: "note" }, "No service has this prefix."),
       onward("services", wish.at, wish.after, next),
     ];
   },
@@ -139,7 +139,7 @@ const PAGES = {
           ["locked by", (one) => one.session ?? "–"],
           ["value", (one) => bytes(one.length), "number"],
         ], rows)
-        : el("p", { class: "note" }, "No key begins like this."),
+        : el("p", { class: "note" }, "No key has this prefix."),
       onward("entries", wish.at, wish.after, next),
     ];
   },
@@ -180,7 +180,7 @@ function history(at, { rows, compacted }, revision, than) {
       ["version", (one) => (one.put ? number(one.put.version) : "deleted"), "number"],
       ["value", (one) => (one.put ? bytes(one.put.length) : "–"), "number"],
     ], rows),
-    compacted ? el("p", { class: "note" }, `What was before revision ${number(compacted)} is compacted.`) : null,
+    compacted ? el("p", { class: "note" }, `History before revision ${number(compacted)} is compacted.`) : null,
   ];
 }
 

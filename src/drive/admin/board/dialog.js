@@ -30,7 +30,7 @@ export function propose(title, words, agree, act) {
   };
   go.onclick = async () => {
     go.disabled = true;
-    say("It is being done.", "quiet");
+    say("In progress.", "quiet");
     try {
       say(await act(), "well");
       go.remove();

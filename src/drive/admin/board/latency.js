@@ -11,9 +11,9 @@ const STAGES = [
 const REFRESH = 10_000;
 /// Where a batch may have waited longest, by the leader's account.
 const WAITS = {
-  queue: () => "batches in front of it",
+  queue: () => "earlier batches",
   disk: (node) => `the disk of node ${node}, which led`,
-  follower: (node) => `the word of node ${node}`,
+  follower: (node) => `the acknowledgement of node ${node}`,
   apply: () => "being applied",
 };
 
@@ -27,7 +27,7 @@ export async function latency(cluster, path, query, moved) {
   const kinds = cluster.kinds;
   const [first] = [...cluster.operations].sort((one, other) => other.rate - one.rate);
   const wanted = of ? [of, op] : first ? [first.of, first.op] : kinds[0];
-  if (!wanted) return replace(el("h1", {}, "Latency"), el("p", { class: "quiet" }, "No client has asked anything yet."));
+  if (!wanted) return replace(el("h1", {}, "Latency"), el("p", { class: "quiet" }, "No client requests yet."));
   const isThere = maps.length && document.contains(maps[0].canvas);
   if (!isThere || moved) build(kinds, wanted);
   morph(document.getElementById("way"), way(cluster.way));
@@ -68,7 +68,7 @@ async function list() {
     minute = which;
     list();
   };
-  const rows = batches.length === 0 ? el("p", { class: "note" }, "Nobody remembers a batch of that time.") : table("Slowest batches", [
+  const rows = batches.length === 0 ? el("p", { class: "note" }, "No batch is recorded for that time.") : table("Slowest batches", [
     ["time", (one) => exactly(one.at_ms / 1000)],
     ["took, ms", (one) => millis(one.whole), "number"],
     ["of which, ms", (one) => millis(one.longest.took), "number"],
@@ -77,13 +77,13 @@ async function list() {
   ], batches);
   morph(place, el("section", { id: "slowest" },
     el("h2", {}, `The slowest batches of ${minute === null ? "the last hour" : clock(minute * 60)}`,
-      el("span", { class: "quiet" }, minute === null ? " – click into the hour above for those of a minute" : "")),
+      el("span", { class: "quiet" }, minute === null ? " – click the heat map to select a minute" : "")),
     minute !== null && el("button", { onclick: pick(null) }, "of the last hour"), rows));
 }
 
 /// The stages of a write, with the share of each.
 function way(parts) {
-  if (!parts) return el("section", { id: "way" }, el("p", { class: "quiet" }, "Nobody has written in the last ten seconds."));
+  if (!parts) return el("section", { id: "way" }, el("p", { class: "quiet" }, "No writes in the last ten seconds."));
   const names = [
     ["disk", "the leader’s disk"], ["peers", "other members’ disks"], ["apply", "applying it"], ["rest", "edges, queues, network"],
   ];

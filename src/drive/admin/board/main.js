@@ -52,7 +52,7 @@ async function look() {
     doors ??= now;
     if (now.some((door) => !doors.includes(door)) && !isInUse()) return location.reload();
     const [, from] = /(?:^|&)from=(\d+)/.exec(place().query) ?? [];
-    say(`live from node ${cluster.asked}` + (from ? `, since node ${from} fell silent` : ""));
+    say(`live from node ${cluster.asked}` + (from ? `, since node ${from} stopped responding` : ""));
     draw(first);
   } catch (why) {
     if (why.refused) {
@@ -61,7 +61,7 @@ async function look() {
     }
     failed += 1;
     const asked = cluster ? `node ${cluster.asked}` : "this node";
-    say(`${asked} does not answer; what you see is old`, true);
+    say(`${asked} does not answer; this page is out of date`, true);
     if (failed >= PATIENCE) await goOn();
   }
 }

@@ -8,13 +8,13 @@ export function operate(cluster) {
   const voters = members.filter((one) => one.votes);
   const there = voters.filter((one) => !one.error);
   const quorum = { voters: voters.length, there: there.length };
-  const lead = cluster.leader ? `Node ${cluster.leader} leads` : "Nobody leads, so nothing can be changed";
+  const lead = cluster.leader ? `Node ${cluster.leader} leads` : "There is no leader, so nothing can be changed";
   show(
     el("h1", {}, "Operate"),
     el("p", {}, `${lead}. ${bears(quorum, "")}`),
     may.operate || may.save ? null
-      : el("p", { class: "note" }, "You may look, and change nothing here: whoever runs this node gives the dashboard its buttons with ",
-        el("code", { class: "flag" }, "--admin-write"), ", and you the right to operate with ", el("code", { class: "flag" }, "--may-operate"), "."),
+      : el("p", { class: "note" }, "This dashboard is read-only. To make changes, start the node with ",
+        el("code", { class: "flag" }, "--admin-write"), ", and grant the right to operate with ", el("code", { class: "flag" }, "--may-operate"), "."),
     plan?.length ? underWay(plan, may) : null,
     el("h2", {}, "Members"), people(cluster, quorum),
     may.operate ? joining(cluster, quorum) : null,
@@ -35,7 +35,7 @@ function bears({ voters, there }, when) {
   return spare === 0 ? `${needs}: if one of them fails, nothing can be written.` : `${needs}: ${spare} may fail.`;
 }
 
-const under = "It is under way. This page shows what is left of it.";
+const under = "The change is in progress. This page shows the remaining steps.";
 
 function people({ members, leader, may }, quorum) {
   const acts = (one) => {
@@ -58,25 +58,25 @@ function people({ members, leader, may }, quorum) {
 
 function transfer({ id, lag }, leader) {
   propose(`Let node ${id} lead?`, [
-    `Node ${leader ?? "that leads"} hands over and goes on as a follower. Writes wait for the moment that this takes, and none is lost. ZooKeeper’s clients may have to connect again, and keep their sessions.`,
-    "The quorum stays as it is.",
-    lag > BEHIND && `Node ${id} is ${count(lag, "batch", "batches")} behind, and has to have them first.`,
+    `Node ${leader ?? "that leads"} transfers leadership and becomes a follower. Writes pause briefly, and none is lost. ZooKeeper’s clients may have to connect again, and keep their sessions.`,
+    "The quorum does not change.",
+    lag > BEHIND && `Node ${id} is ${count(lag, "batch", "batches")} behind, and must catch up first.`,
   ], `Let node ${id} lead`, async () => ((await order("POST", `/transfer?to=${id}`)) ? `Node ${id} is taking over.` : under));
 }
 
 function promote({ id, error }, { voters, there }) {
   propose(`Give node ${id} a vote?`, [
-    "So far it receives everything, and nobody waits for it. With a vote it counts.",
+    "As a learner it only replicates the log. As a voter it also counts towards the quorum.",
     bears({ voters: voters + 1, there: there + (error ? 0 : 1) }, "From then on"),
   ], "Give it a vote", async () => ((await order("POST", `/member/${id}?role=voter`)) ? `Node ${id} votes.` : under));
 }
 
 function remove({ id, votes, error }, leader, { voters, there }) {
   propose(`Remove node ${id}?`, [
-    `It receives nothing any more, and its clients have to go to another member. Stop its process then. To come back it needs a new data directory.`,
-    id === leader && "It leads: writes wait until another member is elected. Let another one lead first to spare them that.",
-    votes ? bears({ voters: voters - 1, there: there - (error ? 0 : 1) }, "From then on") : "It has no vote: the quorum stays as it is.",
-  ], `Remove node ${id}`, async () => ((await order("DELETE", `/member/${id}`)) ? `Node ${id} is no member any more.` : under));
+    `The node stops replicating, and its clients must move to another member. Stop its process afterwards. To rejoin, it needs a new data directory.`,
+    id === leader && "It leads: writes wait until another member is elected. Transfer leadership first to avoid that.",
+    votes ? bears({ voters: voters - 1, there: there - (error ? 0 : 1) }, "From then on") : "It has no vote: the quorum does not change.",
+  ], `Remove node ${id}`, async () => ((await order("DELETE", `/member/${id}`)) ? `Node ${id} is no longer a member.` : under));
 }
 
 function joining({ cluster, members }, { voters, there }) {
@@ -87,9 +87,9 @@ function joining({ cluster, members }, { voters, there }) {
     const [id, address, votes] = [Number(form.get("id")), form.get("address").trim(), form.get("votes") !== null];
     const path = `/member/${id}?role=${votes ? "voter" : "learner"}&address=${address}`;
     propose(`Add node ${id}?`, [
-      `Node ${id} at ${address} receives the whole state first. Nobody waits for it meanwhile.`,
+      `Node ${id} at ${address} receives the whole state first. Writes do not wait for it meanwhile.`,
       votes ? bears({ voters: voters + 1, there: there + 1 }, "Once it has caught up it votes, and")
-        : "It gets no vote: the quorum stays as it is.",
+        : "It gets no vote: the quorum does not change.",
     ], `Add node ${id}`, async () => ((await order("POST", path)) ? `Node ${id} is a member.` : under));
   };
   return [
@@ -99,7 +99,7 @@ function joining({ cluster, members }, { voters, there }) {
       el("label", {}, "Peer address ", el("input", { name: "address", required: true, pattern: "[\\w.:\\[\\]\\-]+:\\d+", placeholder: "10.0.0.4:7400", spellcheck: "false", autocomplete: "off" })),
       el("label", {}, el("input", { name: "votes", type: "checkbox", checked: true }), " with a vote"),
       el("button", {}, "Add…")),
-    el("p", { class: "note" }, "It runs already, over a data directory that ", el("code", {}, "quorate format --join"), " has made with ",
+    el("p", { class: "note" }, "The node must already run, with a data directory that ", el("code", {}, "quorate format --join"), " has made with ",
       el("code", {}, `--cluster ${cluster}`), "."),
   ];
 }
@@ -110,29 +110,29 @@ function underWay(plan, may) {
       : step.promote ? `Node ${step.promote} gets a vote, once it has caught up.`
         : step.remove ? `Node ${step.remove} is removed.`
           : `Node ${step.move} is reached at ${step.address}.`;
-  const giveUp = () => propose("Give up what is left?", [
-    "What is done already stays: see the members. The steps that are left are forgotten.",
-  ], "Give it up", async () => ((await order("DELETE", "/plan")) ? "It is given up." : under));
+  const giveUp = () => propose("Cancel the remaining steps?", [
+    "Completed steps are not undone: see the list of members.",
+  ], "Drop the plan", async () => ((await order("DELETE", "/plan")) ? "The remaining steps are cancelled." : under));
   return el("section", {},
-    el("h2", {}, "Still to be done"),
+    el("h2", {}, "Remaining steps"),
     el("ol", { class: "plan" }, plan.map((step) => el("li", {}, words(step)))),
-    may.operate ? el("p", {}, el("button", { onclick: giveUp }, "Give it up…")) : null);
+    may.operate ? el("p", {}, el("button", { onclick: giveUp }, "Drop the plan…")) : null);
 }
 
 function snapshot({ asked, members, may }) {
   const own = members.find((one) => one.id === asked);
   const size = bytes(own?.disk?.state ?? 0);
   const take = () => propose("Take a snapshot?", [
-    `Every member writes the whole state, about ${size}, to its disk beside its log. Clients are served meanwhile, and the quorum stays as it is.`,
-    "The file has all data, past all permissions, and password hashes: keep it as safe as the cluster itself.",
+    `Every member writes the whole state, about ${size}, to its disk beside its log. Clients are served meanwhile, and the quorum does not change.`,
+    "The file contains all data, regardless of permissions, and password hashes: keep it as safe as the cluster itself.",
   ], "Take a snapshot", async () => {
     const said = await order("POST", "/snapshot");
-    return said ? `It will be of batch ${number(said.index)}. This page offers it as soon as node ${asked} has written it.` : under;
+    return said ? `The snapshot will end at batch ${number(said.index)}. This page offers it as soon as node ${asked} has written it.` : under;
   });
   return el("section", {},
-    el("p", {}, own?.snapshot ? `The newest of node ${asked} is of batch ${number(own.snapshot)}.` : `Node ${asked} has none yet.`),
+    el("p", {}, own?.snapshot ? `The newest snapshot of node ${asked} ends at batch ${number(own.snapshot)}.` : `Node ${asked} has none yet.`),
     el("p", { class: "acts" },
       may.save ? el("button", { onclick: take }, "Take a snapshot…") : null,
       may.read && own?.snapshot ? el("a", { href: "/snapshot", download: `quorate-${own.snapshot}.snapshot` }, "Download the newest") : null),
-    el("p", { class: "note" }, el("code", {}, "quorate snapshot restore"), " makes a cluster of it again."));
+    el("p", { class: "note" }, el("code", {}, "quorate snapshot restore"), " creates a cluster from a snapshot."));
 }

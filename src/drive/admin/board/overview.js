@@ -5,7 +5,7 @@ import { DOORS, KINDS, bytes, count, el, millis, number, rate, show, table } fro
 export function overview(cluster) {
   const { members, findings, operations } = cluster;
   const there = members.filter((member) => !member.error).length;
-  const lead = cluster.leader ? `Node ${cluster.leader} leads` : "Nobody leads";
+  const lead = cluster.leader ? `Node ${cluster.leader} leads` : "There is no leader";
   const grave = findings.some((one) => one.grade === "bad");
   show(
     el("h1", {}, findings.length === 0 ? `${lead}, and all is well.` : grave ? `${lead}. Clients are affected.` : `${lead}. ${count(findings.length, "warning")}.`),
@@ -35,7 +35,7 @@ function pace({ past, operations }) {
 }
 
 function speeds(operations) {
-  if (operations.length === 0) return el("p", { class: "note" }, "No client has asked anything in the last ten seconds.");
+  if (operations.length === 0) return el("p", { class: "note" }, "No client requests in the last ten seconds.");
   const time = (key) => (one) => millis(one[key]);
   return [
     table("Operations by protocol", [

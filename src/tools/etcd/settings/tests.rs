@@ -86,11 +86,11 @@ fn invalid_or_unsafe_settings_are_refused_by_name() {
         (&["--listen-peer-urls=https://127.0.0.1:2380"], "is advertised as"),
         (&["--listen-metrics-urls=https://127.0.0.1:1"], "--cert-file is missing"),
         (&["--initial-cluster-state=odd"], "neither new nor existing"),
-        (&["--heartbeat-interval=x"], "no number"),
+        (&["--heartbeat-interval=x"], "not a number"),
         (&["--unsafe-no-fsync"], "--unsafe-no-fsync is refused"),
         (&["--force-new-cluster=true"], "quorate import etcd"),
         (&["--discovery-srv=example"], "--initial-cluster"),
-        (&["--self-signed-cert-validity=0"], "no number of years"),
+        (&["--self-signed-cert-validity=0"], "not a number of years"),
     ] {
         let why = planned(flags).err().unwrap_or_else(|| panic!("{flags:?} was taken"));
         assert!(why.contains(words), "{flags:?}: {why}");

@@ -186,7 +186,7 @@ fn damaged_input_is_refused_with_file_and_offset() {
     std::fs::remove_file(inner.join("log.1")).unwrap();
     std::fs::write(inner.join("snapshot.3"), std::fs::read(inner.join("snapshot.0")).unwrap()).unwrap();
     let why = imported(dir.path()).map(drop).unwrap_err();
-    assert!(why.contains("what lies between is missing"), "{why}");
+    assert!(why.contains("the transactions in between are missing"), "{why}");
     let nothing = tempfile::tempdir().unwrap();
     assert!(imported(nothing.path()).map(drop).unwrap_err().contains("--trust-empty"));
 }
