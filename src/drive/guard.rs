@@ -29,11 +29,11 @@ pub struct Guard<S> {
 impl<S> Guard<S> {
     pub fn new(station: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>) -> Guard<S> {
         let tls = keys.map(|keys| {
-            let (talks, plain) = (Vec::new(), Vec::new());
+            let (links, plain) = (Vec::new(), Vec::new());
             let (strangers, repeats) = (Strangers::default(), Repeats::default());
             let (due, audit) = (VecDeque::new(), Audit::default());
             let edition = keys.edition();
-            Box::new(Tls { keys, edition, counters, talks, due, strangers, repeats, plain, audit })
+            Box::new(Tls { keys, edition, counters, links, due, strangers, repeats, plain, audit })
         });
         Guard { station, tls }
     }
@@ -49,7 +49,7 @@ struct Tls {
     edition: u64,
     counters: Arc<LoopCounters>,
     /// By the slot of the connection.
-    talks: Vec<Option<Box<Talk>>>,
+    links: Vec<Option<Box<TlsConn>>>,
     /// Handshakes and closing connections with their time limits, the oldest first.
     due: VecDeque<(Nanos, ConnId)>,
     /// Connections at the peer port that have not shown a certificate yet.
@@ -62,7 +62,7 @@ struct Tls {
 }
 
 /// One connection.
-struct Talk {
+struct TlsConn {
     conn: ConnId,
     session: Connection,
     stage: Stage,
@@ -93,7 +93,7 @@ enum Stage {
 }
 
 /// The ports as the station sees them.
-struct Through<'a, P> {
+struct TlsPorts<'a, P> {
     now: Nanos,
     ports: &'a mut P,
     tls: Option<&'a mut Tls>,
@@ -102,31 +102,31 @@ struct Through<'a, P> {
 impl<S: Station> Guard<S> {
     /// Passes an event to the station.
     fn tell<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
-        let mut through = Through { now, ports, tls: self.tls.as_deref_mut() };
+        let mut through = TlsPorts { now, ports, tls: self.tls.as_deref_mut() };
         self.station.on_net(now, event, &mut through);
     }
 
     fn is_ours(&self, conn: ConnId) -> bool {
-        let slot = |tls: &Tls| tls.talks.get(conn.slot as usize)?.as_ref().map(|talk| talk.conn);
+        let slot = |tls: &Tls| tls.links.get(conn.slot as usize)?.as_ref().map(|link| link.conn);
         self.tls.as_deref().and_then(slot) == Some(conn)
     }
 
     fn on_cipher<P: Ports>(&mut self, now: Nanos, conn: ConnId, mut bytes: &[u8], ports: &mut P) {
         while !bytes.is_empty() {
             let Some(tls) = self.tls.as_deref_mut() else { return };
-            let Some(talk) = find(&mut tls.talks, conn) else { return };
-            let taken = talk.session.read_tls(&mut bytes).map_err(|_| None);
-            let read = taken.and_then(|_| talk.session.process_new_packets().map_err(Some));
+            let Some(link) = find(&mut tls.links, conn) else { return };
+            let taken = link.session.read_tls(&mut bytes).map_err(|_| None);
+            let read = taken.and_then(|_| link.session.process_new_packets().map_err(Some));
             if let Err(why) = read {
                 let why = why.map_or("the TLS receive buffer is full".into(), |why| tls::words(&why));
                 return self.fail(now, conn, &why, ports);
             }
-            let greeted = talk.stage.is_early() && !talk.session.is_handshaking();
-            talk.flush(ports);
+            let greeted = link.stage.is_early() && !link.session.is_handshaking();
+            link.flush(ports);
             if greeted {
-                let is_proven = !talk.is_peer || tls.keys.now().trust.is_some();
-                let by = tls::identity(talk.session.peer_certificates().filter(|_| is_proven));
-                let stage = std::mem::replace(&mut talk.stage, Stage::Open);
+                let is_proven = !link.is_peer || tls.keys.now().trust.is_some();
+                let by = tls::identity(link.session.peer_certificates().filter(|_| is_proven));
+                let stage = std::mem::replace(&mut link.stage, Stage::Open);
                 tls.strangers.forget(conn);
                 tls.counters.handshakes.add(1);
                 self.greet(now, conn, stage, by, ports);
@@ -153,11 +153,11 @@ impl<S: Station> Guard<S> {
     /// Passes decrypted bytes to the station.
     fn hand_over<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(talk) = find(&mut tls.talks, conn).filter(|talk| talk.stage == Stage::Open) else { return };
+        let Some(link) = find(&mut tls.links, conn).filter(|link| link.stage == Stage::Open) else { return };
         let mut plain = std::mem::take(&mut tls.plain);
         plain.clear();
         // Ends with `WouldBlock`, or at the peer's close_notify, after which its socket closes too.
-        let _ = talk.session.reader().read_to_end(&mut plain);
+        let _ = link.session.reader().read_to_end(&mut plain);
         if !plain.is_empty() {
             self.tell(now, NetEvent::Bytes { conn, bytes: &plain }, ports);
         }
@@ -169,10 +169,10 @@ impl<S: Station> Guard<S> {
     /// Ends a connection that cannot go on: sends an alert, closes it, and tells the station if that knows it.
     fn fail<P: Ports>(&mut self, now: Nanos, conn: ConnId, why: &str, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(talk) = find(&mut tls.talks, conn) else { return };
-        talk.flush(ports);
-        let stage = talk.stage;
-        tls.talks[conn.slot as usize] = None;
+        let Some(link) = find(&mut tls.links, conn) else { return };
+        link.flush(ports);
+        let stage = link.stage;
+        tls.links[conn.slot as usize] = None;
         ports.close(conn);
         if stage.is_early() {
             tls.counters.handshakes_failed.add(1);
@@ -202,15 +202,15 @@ impl<S: Station> Guard<S> {
 
     fn on_cipher_sent<P: Ports>(&mut self, now: Nanos, conn: ConnId, buffer: Vec<u8>, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(talk) = find(&mut tls.talks, conn) else { return };
-        (talk.spare, talk.sending) = (buffer, false);
-        let lent = if std::mem::take(&mut talk.carries) { talk.lent.take() } else { None };
-        talk.flush(ports);
-        if talk.stage == Stage::Closing && !talk.sending {
-            tls.talks[conn.slot as usize] = None;
+        let Some(link) = find(&mut tls.links, conn) else { return };
+        (link.spare, link.sending) = (buffer, false);
+        let lent = if std::mem::take(&mut link.carries) { link.lent.take() } else { None };
+        link.flush(ports);
+        if link.stage == Stage::Closing && !link.sending {
+            tls.links[conn.slot as usize] = None;
             return ports.close(conn);
         }
-        if let Some(mut buffer) = lent.filter(|_| talk.stage == Stage::Open) {
+        if let Some(mut buffer) = lent.filter(|_| link.stage == Stage::Open) {
             buffer.clear();
             self.tell(now, NetEvent::Sent { conn, buffer }, ports);
         }
@@ -218,9 +218,9 @@ impl<S: Station> Guard<S> {
 
     fn on_cipher_ended<P: Ports>(&mut self, now: Nanos, conn: ConnId, why: Ended, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
-        let Some(stage) = find(&mut tls.talks, conn).map(|talk| talk.stage) else { return };
+        let Some(stage) = find(&mut tls.links, conn).map(|link| link.stage) else { return };
         tls.strangers.forget(conn);
-        tls.talks[conn.slot as usize] = None;
+        tls.links[conn.slot as usize] = None;
         if stage.is_early() {
             tls.counters.handshakes_failed.add(1);
         }
@@ -241,10 +241,10 @@ impl<S: Station> Guard<S> {
         };
         tls.edition = tls.keys.edition();
         let Some(trust) = tls.keys.now().trust.clone() else { return };
-        let peers = tls.talks.iter().flatten().filter(|talk| talk.is_peer && talk.stage == Stage::Open);
+        let peers = tls.links.iter().flatten().filter(|link| link.is_peer && link.stage == Stage::Open);
         let revoked = peers
-            .filter(|talk| talk.session.peer_certificates().is_some_and(|shown| trust.has_revoked(shown)));
-        for conn in revoked.map(|talk| talk.conn).collect::<Vec<_>>() {
+            .filter(|link| link.session.peer_certificates().is_some_and(|shown| trust.has_revoked(shown)));
+        for conn in revoked.map(|link| link.conn).collect::<Vec<_>>() {
             tracing::warn!("closing a link to a peer: its certificate has been revoked");
             self.fail(now, conn, "its certificate has been revoked", ports);
         }
@@ -258,7 +258,7 @@ impl<S: Station> Guard<S> {
                 return at;
             }
             tls.due.pop_front();
-            if find(&mut tls.talks, conn).is_some_and(|talk| talk.stage != Stage::Open) {
+            if find(&mut tls.links, conn).is_some_and(|link| link.stage != Stage::Open) {
                 self.fail(now, conn, "the handshake timed out", ports);
             }
         }
@@ -269,7 +269,7 @@ impl<S: Station> Guard<S> {
 impl<S: Station> Station for Guard<S> {
     fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else {
-            return self.station.on_net(now, event, &mut Through { now, ports, tls: None });
+            return self.station.on_net(now, event, &mut TlsPorts { now, ports, tls: None });
         };
         match event {
             NetEvent::Accepted { conn, at, from, .. } => match tls.keys.now().of(at) {
@@ -292,7 +292,7 @@ impl<S: Station> Station for Guard<S> {
                 {
                     Ok(session) => {
                         tls.seat(now, conn, session.into(), Stage::Dialled { token });
-                        find(&mut tls.talks, conn).expect("just seated").flush(ports);
+                        find(&mut tls.links, conn).expect("just seated").flush(ports);
                     }
                     Err(_) => ports.close(conn),
                 },
@@ -309,7 +309,7 @@ impl<S: Station> Station for Guard<S> {
     }
 
     fn on_disk<P: Ports>(&mut self, now: Nanos, event: DiskEvent, ports: &mut P) {
-        self.station.on_disk(now, event, &mut Through { now, ports, tls: self.tls.as_deref_mut() });
+        self.station.on_disk(now, event, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
@@ -319,7 +319,7 @@ impl<S: Station> Station for Guard<S> {
         }
         self.end_revoked(now, ports);
         let due = self.on_due(now, ports);
-        let turn = self.station.turn(now, &mut Through { now, ports, tls: self.tls.as_deref_mut() });
+        let turn = self.station.turn(now, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
         turn.and(Turn { again: false, deadline: due })
     }
 
@@ -349,19 +349,19 @@ impl Tls {
     fn seat(&mut self, now: Nanos, conn: ConnId, mut session: Connection, stage: Stage) {
         session.set_buffer_limit(None); // The station limits what it sends.
         let slot = conn.slot as usize;
-        if self.talks.len() <= slot {
-            self.talks.resize_with(slot + 1, || None);
+        if self.links.len() <= slot {
+            self.links.resize_with(slot + 1, || None);
         }
         let is_peer = matches!(stage, Stage::Dialled { .. } | Stage::Accepted { at: Listener::PEERS, .. });
         let (lent, spare) = (None, Vec::new());
-        let talk = Talk { conn, session, stage, is_peer, lent, carries: false, sending: false, spare };
-        self.talks[slot] = Some(Box::new(talk));
+        let link = TlsConn { conn, session, stage, is_peer, lent, carries: false, sending: false, spare };
+        self.links[slot] = Some(Box::new(link));
         self.due.push_back((now.plus(HANDSHAKE), conn));
     }
 }
 
-fn find(talks: &mut [Option<Box<Talk>>], conn: ConnId) -> Option<&mut Talk> {
-    talks.get_mut(conn.slot as usize)?.as_deref_mut().filter(|talk| talk.conn == conn)
+fn find(links: &mut [Option<Box<TlsConn>>], conn: ConnId) -> Option<&mut TlsConn> {
+    links.get_mut(conn.slot as usize)?.as_deref_mut().filter(|link| link.conn == conn)
 }
 
 impl Stage {
@@ -370,7 +370,7 @@ impl Stage {
     }
 }
 
-impl Talk {
+impl TlsConn {
     /// Sends the session's output, if no send is under way.
     fn flush(&mut self, net: &mut impl Net) {
         if self.sending || !self.session.wants_write() && self.lent.is_none() {
@@ -386,14 +386,14 @@ impl Talk {
     }
 }
 
-impl<P: Ports> Net for Through<'_, P> {
+impl<P: Ports> Net for TlsPorts<'_, P> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        let talk = self.tls.as_deref_mut().and_then(|tls| find(&mut tls.talks, conn));
-        let Some(talk) = talk else { return self.ports.send(conn, buffer) };
-        assert!(talk.lent.is_none(), "a second send before the first came back");
-        talk.session.writer().write_all(&buffer).expect("a session without a limit takes all");
-        talk.lent = Some(buffer);
-        talk.flush(self.ports);
+        let link = self.tls.as_deref_mut().and_then(|tls| find(&mut tls.links, conn));
+        let Some(link) = link else { return self.ports.send(conn, buffer) };
+        assert!(link.lent.is_none(), "a second send before the first came back");
+        link.session.writer().write_all(&buffer).expect("a session without a limit takes all");
+        link.lent = Some(buffer);
+        link.flush(self.ports);
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -402,16 +402,16 @@ impl<P: Ports> Net for Through<'_, P> {
 
     fn close(&mut self, conn: ConnId) {
         let Some(tls) = self.tls.as_deref_mut() else { return self.ports.close(conn) };
-        let Some(talk) = find(&mut tls.talks, conn) else { return self.ports.close(conn) };
-        talk.session.send_close_notify();
-        talk.flush(self.ports);
-        if talk.sending {
+        let Some(link) = find(&mut tls.links, conn) else { return self.ports.close(conn) };
+        link.session.send_close_notify();
+        link.flush(self.ports);
+        if link.sending {
             // Closed once the output is sent, or at the time limit.
-            talk.stage = Stage::Closing;
+            link.stage = Stage::Closing;
             self.ports.pause(conn, false);
             tls.due.push_back((self.now.plus(HANDSHAKE), conn));
         } else {
-            tls.talks[conn.slot as usize] = None;
+            tls.links[conn.slot as usize] = None;
             self.ports.close(conn);
         }
     }
@@ -430,7 +430,7 @@ impl<P: Ports> Net for Through<'_, P> {
     }
 }
 
-impl<P: Ports> Disk for Through<'_, P> {
+impl<P: Ports> Disk for TlsPorts<'_, P> {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
         self.ports.write(token, file, offset, block);
     }
@@ -452,7 +452,7 @@ impl<P: Ports> Disk for Through<'_, P> {
     }
 }
 
-impl<P: Ports> Ports for Through<'_, P> {
+impl<P: Ports> Ports for TlsPorts<'_, P> {
     fn wall_ms(&self) -> u64 {
         self.ports.wall_ms()
     }

@@ -10,8 +10,8 @@ use quorate_doors::{Tls, listener};
 use quorate_tls::{self as tls, BadTls, Names, Papers, Shown, Trust};
 use rustls::{ClientConfig, ServerConfig};
 
-use crate::again::Again;
 use crate::config::{ByHost, Clients, Config};
+use crate::reload::Reloader;
 
 /// `None`: without TLS.
 #[derive(Default)]
@@ -111,12 +111,12 @@ impl KeyRing {
     }
 
     /// Reads the keys again when their files change.
-    pub fn again(self: &Arc<KeyRing>, config: &Config) -> Again {
+    pub fn again(self: &Arc<KeyRing>, config: &Config) -> Reloader {
         let by_host = config.by_host.iter().flat_map(|by_host| [&by_host.clients, &by_host.peers]).flatten();
         let paths = by_host.chain(config.tls.iter().map(|(paths, _)| paths));
         let files = paths.flat_map(|paths| paths.files().map(Path::to_owned)).collect();
         let (ring, config) = (self.clone(), config.clone());
-        Again::new(files, move || ring.renew(&config).map_err(|why| why.to_string()))
+        Reloader::new(files, move || ring.renew(&config).map_err(|why| why.to_string()))
     }
 
     fn renew(&self, config: &Config) -> Result<(), BadTls> {

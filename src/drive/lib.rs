@@ -4,7 +4,6 @@
 //! threads; and `glommio`. Stations behave the same on each. This module knows no protocol.
 
 pub mod admin;
-mod again;
 mod bell;
 mod clock;
 pub mod config;
@@ -27,6 +26,7 @@ mod memory;
 mod names;
 mod probes;
 mod question;
+mod reload;
 pub mod room;
 mod round;
 mod serve;

@@ -25,11 +25,11 @@ use quorate_pipeline::peer::DirKey;
 use quorate_pipeline::share::Share;
 use quorate_replica::Replica;
 
-use crate::again::{self, Again};
 use crate::config::Config;
 use crate::guard::Guard;
 use crate::keys::KeyRing;
 use crate::names::Resolver;
+use crate::reload::{self, Reloader};
 use crate::start::StartError;
 use crate::{Dir, Doorbell, Files, Setup, Threads, admin, clock, keep_out, memory, room, sources, start};
 
@@ -46,14 +46,14 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     let mut threads = Threads::new(runtime);
     let keys = KeyRing::open(&config)?;
     let rights = admin::Rules::new(config.rights.clone());
-    let mut files: Vec<Again> = keys.iter().map(|keys| keys.again(&config)).collect();
+    let mut files: Vec<Reloader> = keys.iter().map(|keys| keys.again(&config)).collect();
     files.extend(reread.map(|Reread { file, read }| {
         let rights = rights.clone();
-        Again::new(vec![file], move || read().map(|read| rights.replace(read)))
+        Reloader::new(vec![file], move || read().map(|read| rights.replace(read)))
     }));
     let secrets = start::secrets(&config)?;
     files.extend(secrets.as_ref().and_then(|secrets| start::secrets_again(&config, secrets)));
-    let refused = again::watch(files).map_err(StartError::Thread)?;
+    let refused = reload::watch(files).map_err(StartError::Thread)?;
     let dir = Arc::new(Dir::open(&config.data)?);
     let listeners = start::listen(&mut config)?;
     // With separate `Files`, which close at once: opening the log waits for all files that are open for writing.
@@ -114,7 +114,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         waited.extend(edge.latencies());
         shares[home(Spot::Edge(lane))].edge = Some(edge);
     }
-    let paces = sources::paces(waited, &core.order);
+    let trackers = sources::trackers(waited, &core.order);
     doors.count(&Arc::new(sources::of_house(&core.order, &core.peers, edge_counters)));
     let doors = Arc::new(doors);
     pages.extend([
@@ -170,7 +170,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     let questions = admin::Questions::new(operator.asks, operator.answers, bells[first].clone());
     let shown = doors.clone();
     pages.push(Box::new(move |text| shown.numbers(clock::now(), text)));
-    let house = admin::House {
+    let backend = admin::Backend {
         questions,
         doors,
         bells: bells.clone(),
@@ -181,14 +181,14 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         refused,
         writes: config.admin_write,
         admin: config.admin,
-        paces: RefCell::new(paces),
+        trackers: RefCell::new(trackers),
         others,
         desk: RefCell::new(Some(desk)),
         callers: admin::Callers::new(rosters),
         tells: true,
         ends: config.ends_when_removed,
     };
-    admin::start(listeners.admin, house).map_err(StartError::Thread)?;
+    admin::start(listeners.admin, backend).map_err(StartError::Thread)?;
     memory::touch_ahead().map_err(StartError::Thread)?;
     // Loops stop in the order of their start. The loop with the order stage is first: to hand over, it needs the others.
     ready.rotate_left(first);

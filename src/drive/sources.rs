@@ -9,7 +9,7 @@ use quorate_pipeline::lane::Depth;
 use quorate_pipeline::order::Order;
 use quorate_pipeline::peer::Peers;
 
-use crate::admin::{Course, Paces, Source};
+use crate::admin::{LatencySource, LatencyTrackers, Source};
 use crate::start::files_max;
 
 pub fn of_loop(name: String, counters: Arc<LoopCounters>) -> Source {
@@ -42,17 +42,18 @@ pub fn of_order(order: &Order) -> Source {
 }
 
 /// The same latencies over all lanes, for the dashboard.
-pub fn paces(waited: Vec<Waited>, order: &Order) -> Paces {
-    let mut doors: Vec<Course> = Vec::new();
+pub fn trackers(waited: Vec<Waited>, order: &Order) -> LatencyTrackers {
+    let mut doors: Vec<LatencySource> = Vec::new();
     for Waited { door, op, latency } in waited {
-        match doors.iter_mut().find(|course| course.of == (door, op)) {
-            Some(course) => course.latencies.push(latency),
-            None => doors.push(Course { of: (door, op), latencies: vec![latency] }),
+        match doors.iter_mut().find(|source| source.of == (door, op)) {
+            Some(source) => source.latencies.push(latency),
+            None => doors.push(LatencySource { of: (door, op), latencies: vec![latency] }),
         }
     }
-    let stages =
-        order.latencies().map(|(stage, latency)| Course { of: ("batch", stage), latencies: vec![latency] });
-    Paces::new(doors, stages.into())
+    let stages = order
+        .latencies()
+        .map(|(stage, latency)| LatencySource { of: ("batch", stage), latencies: vec![latency] });
+    LatencyTrackers::new(doors, stages.into())
 }
 
 pub fn of_peers(peers: &Peers) -> Source {

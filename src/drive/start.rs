@@ -15,7 +15,7 @@ use crate::config::{BadConfig, Config, Runtime};
 use crate::dir::{DirError, after_the_dead};
 use crate::serve::random;
 use crate::setup::PEERS_MAX;
-use crate::{again::Again, clock, kernel, probes};
+use crate::{clock, kernel, probes, reload::Reloader};
 
 /// Why the server does not start: what failed, where, and what to do next.
 #[derive(Debug, thiserror::Error)]
@@ -159,9 +159,9 @@ pub fn secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
 }
 
 /// Replaces the secrets when their file changes.
-pub fn secrets_again(config: &Config, secrets: &Secrets) -> Option<Again> {
+pub fn secrets_again(config: &Config, secrets: &Secrets) -> Option<Reloader> {
     let (path, secrets) = (config.peer_secret.as_ref()?.0.clone(), secrets.clone());
-    Some(Again::new(vec![path.clone()], move || {
+    Some(Reloader::new(vec![path.clone()], move || {
         let count = read_secrets(&path, |text| secrets.replace(text)).map_err(|why| why.to_string())?;
         tracing::info!("read again: {}, {count} secret(s) between members", path.display());
         Ok(())

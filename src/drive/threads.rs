@@ -18,10 +18,10 @@ const ENDS: [libc::c_int; 2] = [libc::SIGTERM, libc::SIGINT];
 /// The running loops.
 pub struct Threads {
     runtime: Runtime,
-    threads: Vec<Hand>,
+    threads: Vec<LoopThread>,
 }
 
-struct Hand {
+struct LoopThread {
     name: String,
     bell: Arc<Doorbell>,
     thread: JoinHandle<Result<(), String>>,
@@ -61,7 +61,7 @@ impl Threads {
             ended.map_err(|e| format!("the loop's ring failed: {e}")).and_then(judge)
         };
         let thread = std::thread::Builder::new().name(place.name.clone()).spawn(body)?;
-        self.threads.push(Hand { name: place.name.clone(), bell, thread });
+        self.threads.push(LoopThread { name: place.name.clone(), bell, thread });
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl Threads {
     /// ends the process at once.
     pub fn wait(self) -> Result<(), String> {
         let signal = next_signal();
-        let ended = self.threads.iter().any(|hand| hand.thread.is_finished());
+        let ended = self.threads.iter().any(|worker| worker.thread.is_finished());
         tracing::info!("stopping {}", if ended { "because a loop has ended" } else { name_of(signal) });
         std::thread::spawn(move || {
             // Each loop that ends sends another TERM, so only an INT counts here.
@@ -78,7 +78,7 @@ impl Threads {
             std::process::exit(130);
         });
         let mut result = Ok(());
-        for Hand { name, bell, thread } in self.threads {
+        for LoopThread { name, bell, thread } in self.threads {
             bell.stop();
             let ended = thread.join().unwrap_or_else(|_| Err("it panicked".into()));
             result = result.and(ended.map_err(|why| format!("loop {name}: {why}")));

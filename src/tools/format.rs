@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use quorate_drive as drive;
 use quorate_drive::config;
 
-use crate::tools::{fellows, serve, zoo_cfg};
+use crate::tools::{discovery, serve, zoo_cfg};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -36,7 +36,7 @@ pub fn run(args: Args) -> Result<(), String> {
         return Ok(());
     }
     if args.join && config.cluster.is_none() {
-        config.cluster = Some(fellows::cluster_of(&config)?);
+        config.cluster = Some(discovery::cluster_of(&config)?);
     }
     let (cluster, incarnation) = drive::format(&config, args.join).map_err(|e| e.to_string())?;
     println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
-use crate::tools::nodes::{Nodes, Said};
+use crate::tools::nodes::{NodeStatus, Nodes};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -75,7 +75,7 @@ fn stranger(id: u8) -> String {
     format!("node {id} is not a member; `quorate member list` shows the members")
 }
 
-fn member(leader: &Said, id: u8) -> Option<Value> {
+fn member(leader: &NodeStatus, id: u8) -> Option<Value> {
     let members = leader.status.as_ref().ok()?["members"].as_array()?;
     members.iter().find(|member| member["id"] == id).cloned()
 }
@@ -85,12 +85,12 @@ fn change(nodes: &Nodes, method: &str, target: &str) -> Result<(), String> {
     let (leader, _) = nodes.order(method, target)?;
     // The change is in the leader's log now, at or before its end.
     let last = crate::tools::nodes::status(&leader.door)?["last"].as_u64().unwrap_or(0);
-    let committed = |said: &Said| said.number("commit").is_some_and(|commit| commit >= last);
+    let committed = |said: &NodeStatus| said.number("commit").is_some_and(|commit| commit >= last);
     let said = nodes.await_said("the change", |said| said.iter().any(committed))?;
     said.iter().find(|said| committed(said)).map_or(Ok(()), list)
 }
 
-fn list(said: &Said) -> Result<(), String> {
+fn list(said: &NodeStatus) -> Result<(), String> {
     let status = said.status.as_ref().map_err(String::clone)?;
     println!("{:>4}  {:<8}  address", "node", "role");
     for member in status["members"].as_array().into_iter().flatten() {

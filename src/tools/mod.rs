@@ -3,10 +3,10 @@
 
 mod consul;
 mod dev;
+mod discovery;
 mod doctor;
 mod etcd;
 mod export;
-mod fellows;
 mod format;
 mod http;
 mod import;

@@ -35,12 +35,12 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub const SETTLES: Duration = Duration::from_secs(15);
 
 /// The status of a node, or why there is none.
-pub struct Said {
+pub struct NodeStatus {
     pub door: Door,
     pub status: Result<Value, String>,
 }
 
-impl Said {
+impl NodeStatus {
     pub fn number(&self, key: &str) -> Option<u64> {
         self.status.as_ref().ok()?[key].as_u64()
     }
@@ -91,8 +91,8 @@ impl Nodes {
     }
 
     /// Asks all nodes at once, so that one that hangs does not delay the others.
-    pub fn ask_all(&self) -> Result<Vec<Said>, String> {
-        let ask = |door: Door| std::thread::spawn(move || Said { status: status(&door), door });
+    pub fn ask_all(&self) -> Result<Vec<NodeStatus>, String> {
+        let ask = |door: Door| std::thread::spawn(move || NodeStatus { status: status(&door), door });
         let asked: Vec<_> = self.doors()?.into_iter().map(ask).collect();
         asked
             .into_iter()
@@ -128,16 +128,21 @@ impl Nodes {
 
     /// Waits until there is a leader, and returns its door and status. If several nodes claim to lead, it is the one with the
     /// highest epoch.
-    pub fn leader(&self) -> Result<Said, String> {
-        self.await_one(|said| said.into_iter().filter(|said| said.leads().is_some()).max_by_key(Said::leads))
+    pub fn leader(&self) -> Result<NodeStatus, String> {
+        self.await_one(|said| {
+            said.into_iter().filter(|said| said.leads().is_some()).max_by_key(NodeStatus::leads)
+        })
     }
 
     /// Waits until some node knows a leader, and returns that node.
-    pub fn led(&self) -> Result<Said, String> {
+    pub fn led(&self) -> Result<NodeStatus, String> {
         self.await_one(|said| said.into_iter().find(|said| said.number("leader").is_some()))
     }
 
-    fn await_one(&self, choose: impl Fn(Vec<Said>) -> Option<Said>) -> Result<Said, String> {
+    fn await_one(
+        &self,
+        choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>,
+    ) -> Result<NodeStatus, String> {
         let begin = Instant::now();
         loop {
             let said = self.ask_all()?;
@@ -154,14 +159,18 @@ impl Nodes {
     }
 
     /// Sends an order to the leader, and returns its answer.
-    pub fn order(&self, method: &str, target: &str) -> Result<(Said, Value), String> {
+    pub fn order(&self, method: &str, target: &str) -> Result<(NodeStatus, Value), String> {
         let leader = self.leader()?;
         let answer = order(&leader.door, method, target)?;
         Ok((leader, answer))
     }
 
     /// Asks the nodes until `done` accepts their answers.
-    pub fn await_said(&self, what: &str, done: impl Fn(&[Said]) -> bool) -> Result<Vec<Said>, String> {
+    pub fn await_said(
+        &self,
+        what: &str,
+        done: impl Fn(&[NodeStatus]) -> bool,
+    ) -> Result<Vec<NodeStatus>, String> {
         let begin = Instant::now();
         loop {
             let said = self.ask_all()?;
@@ -227,7 +236,7 @@ struct Whereabouts {
 }
 
 /// Explains why none of these nodes leads.
-fn whereabouts(said: &[Said]) -> Whereabouts {
+fn whereabouts(said: &[NodeStatus]) -> Whereabouts {
     let failures: Vec<&str> =
         said.iter().filter_map(|said| said.status.as_ref().err()).map(|why| &why[..]).collect();
     if failures.len() == said.len() {

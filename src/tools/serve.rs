@@ -88,13 +88,13 @@ pub fn log(level: Level) {
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .with_target(false);
-    tracing_subscriber::registry().with(levels).with(lines).with(Kept).init();
+    tracing_subscriber::registry().with(levels).with(lines).with(RecentLines).init();
 }
 
 /// Keeps the newest lines for the admin door.
-struct Kept;
+struct RecentLines;
 
-impl<S: Subscriber> Layer<S> for Kept {
+impl<S: Subscriber> Layer<S> for RecentLines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let (mut text, mut at) = (String::new(), String::new());
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {

@@ -1,6 +1,6 @@
 //! `quorate transfer`: transfers leadership to another node, for example before maintenance.
 
-use crate::tools::nodes::{Nodes, Said};
+use crate::tools::nodes::{NodeStatus, Nodes};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -21,7 +21,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     let to = args.id.map(|id| format!("?to={id}")).unwrap_or_default();
     args.nodes.order("POST", &format!("/transfer{to}"))?;
     let epoch = before.number("epoch");
-    let heir = |said: &Said| {
+    let heir = |said: &NodeStatus| {
         let later = said.number("epoch") > epoch;
         said.number("leader").filter(|leader| later && Some(*leader) != old)
     };

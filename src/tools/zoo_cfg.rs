@@ -84,7 +84,7 @@ pub fn checked(
 }
 
 /// Access to the files and hosts that a `zoo.cfg` refers to.
-struct Around<'a> {
+struct Environment<'a> {
     read: &'a dyn Fn(&Path) -> Option<String>,
     resolve: &'a dyn Fn(&str, u16) -> Option<SocketAddr>,
 }
@@ -93,16 +93,16 @@ fn read(file: &Path) -> Result<Zoo, String> {
     let at = |why: String| format!("{}: {why}", file.display());
     let text =
         std::fs::read_to_string(file).map_err(|e| at(format!("cannot be read: {e}; check --zoo-cfg")))?;
-    let around = Around { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
-    map(&text, &around).map_err(at)
+    let environment = Environment { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
+    map(&text, &environment).map_err(at)
 }
 
 fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
     (host.trim_start_matches('[').trim_end_matches(']'), port).to_socket_addrs().ok()?.next()
 }
 
-fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
-    let resolve = around.resolve;
+fn map(text: &str, environment: &Environment<'_>) -> Result<Zoo, String> {
+    let resolve = environment.resolve;
     // Like ZooKeeper, this allows ports without TLS.
     let mut args = config::Args { plaintext: Some(true), ..config::Args::default() };
     let zk = &mut args.doors.zk;
@@ -118,7 +118,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
     let dynamic = match text.lines().filter_map(pair).find(|(key, _)| *key == "dynamicConfigFile") {
         None => String::new(),
         Some((key, file)) => {
-            (around.read)(Path::new(file)).ok_or_else(|| format!("{key}: {file} cannot be read"))?
+            (environment.read)(Path::new(file)).ok_or_else(|| format!("{key}: {file} cannot be read"))?
         }
     };
     for (key, value) in text.lines().chain(dynamic.lines()).filter_map(pair) {
@@ -199,7 +199,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
     }
     zk.zk_timeout_ms = Some(vec![shortest.unwrap_or(2 * tick), longest.unwrap_or(20 * tick)]);
     if let Some(dir) = &args.data {
-        if let Some(id) = (around.read)(&dir.join("myid")) {
+        if let Some(id) = (environment.read)(&dir.join("myid")) {
             let id =
                 id.trim().parse().map_err(|_| format!("{}/myid holds no id from 1 to 255", dir.display()))?;
             args.node = Some(id);
@@ -216,7 +216,7 @@ fn map(text: &str, around: &Around<'_>) -> Result<Zoo, String> {
             (client_port, client_address) = (Some(port), host);
         }
         let papers = papers.filter(|papers| papers.ca.is_some() && !papers.cert.as_os_str().is_empty());
-        ensemble = Some(Ensemble { in_tls, papers, ..Ensemble::of(servers, me, anywhere, around)? });
+        ensemble = Some(Ensemble { in_tls, papers, ..Ensemble::of(servers, me, anywhere, environment)? });
     }
     if let Some(port) = client_port {
         let at =

@@ -12,7 +12,7 @@ use quorate_pipeline::lane::Bell;
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
-use super::House;
+use super::Backend;
 use super::answer::Reply;
 use crate::clock;
 
@@ -60,7 +60,7 @@ impl Callers {
     }
 }
 
-impl House {
+impl Backend {
     /// Sends a lane an operator's order.
     pub fn errand(&self, lane: usize, errand: Errand) {
         if let Some(roster) = self.callers.rosters.get(lane) {
@@ -90,7 +90,7 @@ impl House {
     /// The connections of this node.
     pub async fn callers(&self, by: Cost) -> Value {
         let _turn = self.callers.turn.lock().await;
-        let node = self.questions.glance().await.map_or(0, |status| status.node.0);
+        let node = self.questions.cached_status().await.map_or(0, |status| status.node.0);
         if clock::now().since(self.callers.made.get()) > OLD {
             self.listed(by).await;
             time::sleep(SPAN).await;
@@ -118,7 +118,7 @@ impl House {
 
     /// The connections of all members.
     pub async fn connections(&self, by: Cost) -> Reply {
-        let status = match self.questions.glance().await {
+        let status = match self.questions.cached_status().await {
             Ok(status) => status,
             Err(why) => return Reply::error(503, why),
         };

@@ -8,7 +8,7 @@ use quorate_pipeline::edge::Errand;
 use serde_json::json;
 use tokio::time;
 
-use super::House;
+use super::Backend;
 use super::answer::Reply;
 
 /// How long to wait until the command is applied here: the number of checks, and the time between two.
@@ -41,12 +41,12 @@ impl Ending {
     }
 }
 
-impl House {
+impl Backend {
     /// `what` is the request, to be forwarded if the connection is at another node.
     pub async fn end(&self, ending: &Ending, what: &str) -> Reply {
         match ending {
             Ending::State(mortal) => self.end_by_command(mortal).await.unwrap_or_else(|reply| reply),
-            Ending::Connection { node, lane, conn } => match self.questions.glance().await {
+            Ending::Connection { node, lane, conn } => match self.questions.cached_status().await {
                 Ok(status) if status.node == *node => {
                     self.errand(*lane, Errand::HangUp(*conn));
                     Reply::json(200, json!({ "done": true }))

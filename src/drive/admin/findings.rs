@@ -3,7 +3,7 @@
 use quorate_base::Role;
 use serde_json::{Value, json};
 
-use super::overview::Told;
+use super::overview::MemberStatus;
 
 /// Certificates are reported this long before they expire.
 pub const SOON_MS: u64 = 14 * 86_400_000;
@@ -42,7 +42,7 @@ impl Finding {
 }
 
 /// `newest` is the newest batch that any member knows to be committed.
-pub fn all(told: &[Told], leader: Option<u64>, newest: u64, soon: &str) -> Vec<Finding> {
+pub fn all(told: &[MemberStatus], leader: Option<u64>, newest: u64, soon: &str) -> Vec<Finding> {
     let mut found = Found(Vec::new());
     found.of_quorum(told, leader);
     told.iter().for_each(|one| found.of_member(one, newest, soon));
@@ -68,8 +68,8 @@ impl Found {
         self.0.push(Finding { grade, what: what.into(), remedy: remedy.into() });
     }
 
-    fn of_quorum(&mut self, told: &[Told], leader: Option<u64>) {
-        let voters: Vec<&Told> = told.iter().filter(|one| one.member.role == Role::Voter).collect();
+    fn of_quorum(&mut self, told: &[MemberStatus], leader: Option<u64>) {
+        let voters: Vec<&MemberStatus> = told.iter().filter(|one| one.member.role == Role::Voter).collect();
         let there = voters.iter().filter(|one| one.said.is_ok()).count();
         let needed = voters.len() / 2 + 1;
         let lost = there < needed && !voters.is_empty();
@@ -115,7 +115,7 @@ impl Found {
         }
     }
 
-    fn of_member(&mut self, one: &Told, newest: u64, soon: &str) {
+    fn of_member(&mut self, one: &MemberStatus, newest: u64, soon: &str) {
         let (Some(status), id) = (one.status(), one.id()) else { return };
         if let Some(why) = status["halted"].as_str() {
             self.add(
@@ -212,7 +212,7 @@ impl Found {
     }
 
     /// These findings are about replicated state, so several nodes report the same ones.
-    fn of_doors(&mut self, told: &[Told]) {
+    fn of_doors(&mut self, told: &[MemberStatus]) {
         let mut all: Vec<&Value> = Vec::new();
         for said in told.iter().filter_map(|one| one.said.as_ref().ok()) {
             let new =
@@ -238,7 +238,7 @@ mod tests {
     use super::super::overview::tests::{silent, told};
     use super::*;
 
-    fn said(all: &[Told], leader: Option<u64>) -> Vec<(Grade, String)> {
+    fn said(all: &[MemberStatus], leader: Option<u64>) -> Vec<(Grade, String)> {
         let found = super::all(all, leader, 900, "2026-12-24T");
         assert!(found.iter().all(|one| one.remedy.ends_with('.') && one.what.ends_with('.')), "{found:?}");
         found.into_iter().map(|one| (one.grade, one.what)).collect()

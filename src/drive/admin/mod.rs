@@ -1,26 +1,26 @@
 //! The admin door: HTTP/1.1 for probes, Prometheus and operators. It has its own thread, so that a slow reader there does not
 //! delay clients.
 
+mod admission;
 mod answer;
 mod board;
 mod browsers;
+mod cached_answer;
 mod callers;
 mod calls;
-mod desk;
 mod endings;
 mod findings;
-mod glance;
-mod guests;
 mod hour;
+mod latencies;
 mod members;
 mod notify;
 mod orders;
 mod others;
 mod overview;
-mod pace;
 mod pages;
-mod porch;
+mod peer_requests;
 mod questions;
+mod server;
 mod stream;
 mod traces;
 
@@ -33,23 +33,23 @@ use std::time::Duration;
 
 pub use callers::Callers;
 pub use calls::{CALLS, Call};
-pub use desk::Desk;
 pub use findings::SOON_MS;
+pub use latencies::{LatencySource, LatencyTrackers};
 pub use others::Others;
-pub use pace::{Course, Paces};
-use porch::Porch;
+pub use peer_requests::Desk;
 pub use questions::Questions;
 use quorate_base::{Identity, Right, Rights};
 use quorate_doors::Servers;
 use quorate_observe::Text;
+use server::Server;
 use stream::Stream;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
-use crate::again::Refused;
 use crate::bell::Doorbell;
 use crate::dir::Dir;
 use crate::keys::KeyRing;
+use crate::reload::Refused;
 
 /// Writes some of the numbers of `/metrics`.
 pub type Source = Box<dyn Fn(&mut Text) + Send>;
@@ -84,7 +84,7 @@ impl Rules {
 }
 
 /// All that the door needs of this node.
-pub struct House {
+pub struct Backend {
     pub questions: Questions,
     pub doors: Arc<Servers>,
     /// Of the loops that make the content of the doors' pages.
@@ -102,7 +102,7 @@ pub struct House {
     pub writes: Option<bool>,
     /// The address of this door.
     pub admin: Option<SocketAddr>,
-    pub paces: RefCell<Paces>,
+    pub trackers: RefCell<LatencyTrackers>,
     /// For questions to the other members, and for theirs to this node.
     pub others: Others,
     pub desk: RefCell<Option<Desk>>,
@@ -115,29 +115,29 @@ pub struct House {
 
 /// Starts the door's thread, which runs until the process ends. Without a listener the thread does the remaining work, such as
 /// `notify`.
-pub fn start(listener: Option<TcpListener>, house: House) -> io::Result<()> {
+pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = {
         let _context = runtime.enter();
         listener.map(net::TcpListener::from_std).transpose()?
     };
-    let body = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Porch::new(house))));
+    let body = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
     std::thread::Builder::new().name("admin".into()).spawn(body).map(drop)
 }
 
-async fn serve(listener: Option<net::TcpListener>, porch: Rc<Porch>) {
-    if porch.tells() {
-        let told = porch.clone();
+async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
+    if server.tells() {
+        let told = server.clone();
         spawn_local(async move { notify::once_ready(&told).await });
     }
-    if porch.ends() {
-        let left = porch.clone();
+    if server.ends() {
+        let left = server.clone();
         spawn_local(async move { notify::end_once_removed(&left).await });
     }
-    spawn_local(porch.clone().keep_house());
+    spawn_local(server.clone().run_background());
     let Some(listener) = listener else { return std::future::pending().await };
-    let counted = porch.clone();
+    let counted = server.clone();
     spawn_local(async move {
         loop {
             time::sleep(COUNTED).await;
@@ -149,10 +149,10 @@ async fn serve(listener: Option<net::TcpListener>, porch: Rc<Porch>) {
             time::sleep(Duration::from_millis(100)).await; // For example, too many files are open.
             continue;
         };
-        let porch = porch.clone();
+        let server = server.clone();
         spawn_local(async move {
             // After an error the client is disconnected, and cannot be told.
-            let _ = porch.receive(stream, from).await;
+            let _ = server.receive(stream, from).await;
         });
     }
 }
@@ -198,8 +198,9 @@ mod tests {
         let (tls, tells, ends, writes, admin, others) =
             (None, false, false, None, Some(at), Others::default());
         let (desk, mut peers) = Desk::open(Doorbell::new().unwrap());
-        let (paces, desk) = (RefCell::new(Paces::new(Vec::new(), Vec::new())), RefCell::new(Some(desk)));
-        let house = House {
+        let (trackers, desk) =
+            (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(desk)));
+        let backend = Backend {
             questions,
             doors,
             bells,
@@ -210,14 +211,14 @@ mod tests {
             writes,
             refused,
             admin,
-            paces,
+            trackers,
             others,
             desk,
             callers: Callers::default(),
             tells,
             ends,
         };
-        start(Some(listener), house).unwrap();
+        start(Some(listener), backend).unwrap();
         let close = "HTTP/1.1\r\nConnection: close\r\n\r\n";
 
         assert!(get(at, &format!("GET /healthz {close}")).ends_with("\r\n\r\nok\n"));

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use tokio::time;
 
-use super::porch::Porch;
+use super::server::Server;
 
 /// Time between two checks.
 const LOOK: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-pub async fn once_ready(porch: &Porch) {
-    while !porch.is_ready().await {
+pub async fn once_ready(server: &Server) {
+    while !server.is_ready().await {
         time::sleep(LOOK).await;
     }
     // Tools look for these words in etcd's log.
@@ -31,8 +31,8 @@ pub async fn once_ready(porch: &Porch) {
 }
 
 /// Uses etcd's words, and is as fast.
-pub async fn end_once_removed(porch: &Porch) {
-    while !porch.is_removed().await {
+pub async fn end_once_removed(server: &Server) {
+    while !server.is_removed().await {
         time::sleep(SECOND).await;
     }
     time::sleep(SECOND).await;

@@ -9,7 +9,7 @@ use quorate_pipeline::parcel::Ask;
 use serde_json::{Value, json};
 use tokio::time;
 
-use super::House;
+use super::Backend;
 use super::answer::{self, Reply, Request};
 use super::calls::{self, Found, Route};
 use super::endings::Ending;
@@ -19,7 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 /// The time limit for that answer to arrive.
 const WAY: Duration = Duration::from_secs(5);
 
-impl House {
+impl Backend {
     /// `what` is the request as HTTP method and path, to be forwarded.
     pub async fn order(&self, ask: Ask, what: &str) -> Reply {
         match self.leader_elsewhere().await {
@@ -34,14 +34,14 @@ impl House {
         let in_tls = self.others.keys.as_ref().is_some_and(|keys| keys.now().dials.is_some());
         let is_here =
             |member: &Member| member.address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
-        let status = self.questions.glance().await;
+        let status = self.questions.cached_status().await;
         in_tls
             || self.others.secrets.is_some()
             || status.is_ok_and(|status| status.config.members().iter().all(is_here))
     }
 
     async fn leader_elsewhere(&self) -> Option<Member> {
-        let status = self.questions.glance().await.ok()?;
+        let status = self.questions.cached_status().await.ok()?;
         let leader = status.leader.filter(|leader| *leader != status.node)?;
         status.config.members().iter().find(|member| member.id == leader).cloned()
     }
@@ -51,7 +51,10 @@ impl House {
         let said = match self.others.order(member, format!("order {what}"), WAY).await {
             Ok(said) => said,
             Err(why) => {
-                return Reply::error(503, format!("the request was forwarded to node {}: {why}", member.id.0));
+                return Reply::error(
+                    503,
+                    format!("the request was forwarded to node {}: {why}", member.id.0),
+                );
             }
         };
         let code = said["code"].as_u64().and_then(|code| u16::try_from(code).ok());

@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 
 use super::answer::{self, Files};
 use super::findings::{self, Finding};
+use super::latencies::gathered;
 use super::others::PATIENCE;
-use super::pace::gathered;
-use super::{House, hour};
+use super::{Backend, hour};
 use crate::clock;
 
 /// A member of the newest configuration with its answer, or the reason why there is none.
-pub struct Told {
+pub struct MemberStatus {
     pub member: Member,
     pub said: Result<Value, String>,
 }
 
-impl Told {
+impl MemberStatus {
     pub fn id(&self) -> u8 {
         self.member.id.0
     }
@@ -33,10 +33,10 @@ impl Told {
     }
 }
 
-impl House {
+impl Backend {
     /// This node's status, for its own pages and for other nodes.
     pub async fn itself(&self) -> Result<Value, String> {
-        let status = self.questions.glance().await?;
+        let status = self.questions.cached_status().await?;
         let peer = status.config.members().iter().find(|member| member.id == status.node);
         let admin = self.admin.map(|at| url(at, self.tls.is_some(), peer.map_or("", |own| &own.address)));
         let troubles: Vec<_> =
@@ -45,7 +45,7 @@ impl House {
             "status": answer::shown(&status, &self.files()),
             "clock_ms": clock::wall_ms(),
             "admin": admin,
-            "paces": self.paces.borrow().shown(),
+            "paces": self.trackers.borrow().shown(),
             "troubles": troubles,
         }))
     }
@@ -57,29 +57,29 @@ impl House {
 
     /// Latencies of one kind of operation over the last hour, for all members that answer.
     pub async fn hour(&self, of: &str, op: &str) -> Result<Value, String> {
-        let status = self.questions.glance().await?;
+        let status = self.questions.cached_status().await?;
         let others = status.others();
         let mut said = self.others.ask(&others, &format!("hour {of} {op}"), PATIENCE).await;
-        said.push(Ok(json!({ "hour": self.paces.borrow().hour(of, op) })));
+        said.push(Ok(json!({ "hour": self.trackers.borrow().hour(of, op) })));
         let hours = said.iter().filter_map(|said| said.as_ref().ok()).map(|said| &said["hour"]);
         Ok(hour::gathered(hours, clock::wall_ms() / 1000))
     }
 
     /// The status of all members.
     pub async fn cluster(&self) -> Result<Value, String> {
-        let status = self.questions.glance().await?;
+        let status = self.questions.cached_status().await?;
         let own = self.itself().await?;
         let (config, is_me) = (&status.config, |id: NodeId| id == status.node);
         let mut said = self.others.ask(&status.others(), "node", PATIENCE).await.into_iter();
         let tell = |member: &Member| {
             let said = if is_me(member.id) { Ok(own.clone()) } else { said.next().expect("each was asked") };
-            Told { member: member.clone(), said }
+            MemberStatus { member: member.clone(), said }
         };
-        let mut told: Vec<Told> = config.members().iter().map(tell).collect();
+        let mut told: Vec<MemberStatus> = config.members().iter().map(tell).collect();
         if !config.members().iter().any(|member| is_me(member.id)) {
             // This node is joining or has been removed. It is shown all the same.
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
-            told.push(Told { member, said: Ok(own) });
+            told.push(MemberStatus { member, said: Ok(own) });
         }
         Ok(cluster(Some(status.node.0.into()), &told, &date::date(clock::wall_ms() + findings::SOON_MS)))
     }
@@ -98,7 +98,7 @@ fn url(at: SocketAddr, in_tls: bool, peer: &str) -> String {
 }
 
 /// `soon`: certificates that expire before this date are reported.
-fn cluster(asked: Option<u64>, told: &[Told], soon: &str) -> Value {
+fn cluster(asked: Option<u64>, told: &[MemberStatus], soon: &str) -> Value {
     let newest = told.iter().map(|one| one.number("commit")).max().unwrap_or(0);
     let epoch = told.iter().map(|one| one.number("epoch")).max().unwrap_or(0);
     // A node of an older epoch has not heard of the last election.
@@ -115,7 +115,7 @@ fn cluster(asked: Option<u64>, told: &[Told], soon: &str) -> Value {
         "epoch": epoch,
         "commit": newest,
         "members": members,
-        "plan": leading.and_then(Told::status).map(|status| &status["plan"]),
+        "plan": leading.and_then(MemberStatus::status).map(|status| &status["plan"]),
         "findings": findings.iter().map(Finding::shown).collect::<Vec<_>>(),
         "operations": speeds(told),
         "way": way(told, leader),
@@ -124,7 +124,7 @@ fn cluster(asked: Option<u64>, told: &[Told], soon: &str) -> Value {
     })
 }
 
-fn member(told: &Told, leader: Option<u64>, newest: u64) -> Value {
+fn member(told: &MemberStatus, leader: Option<u64>, newest: u64) -> Value {
     let Member { id, role, address, .. } = &told.member;
     let votes = *role == Role::Voter;
     let said = match &told.said {
@@ -140,8 +140,8 @@ fn member(told: &Told, leader: Option<u64>, newest: u64) -> Value {
         Role::Voter if status["leader"].is_null() => "leaderless",
         Role::Voter => "follower",
     };
-    let paces = said["paces"]["doors"].as_array().into_iter().flatten();
-    let rate = paces.fold(0.0, |sum, pace| sum + rate(said, pace)); // An empty sum would be -0.
+    let trackers = said["paces"]["doors"].as_array().into_iter().flatten();
+    let rate = trackers.fold(0.0, |sum, tracker| sum + rate(said, tracker)); // An empty sum would be -0.
     json!({
         "id": id.0,
         "role": role,
@@ -161,15 +161,15 @@ fn member(told: &Told, leader: Option<u64>, newest: u64) -> Value {
 }
 
 /// Operations per second, of one kind at one node.
-fn rate(said: &Value, pace: &Value) -> f64 {
-    let pairs = pace["took"].as_array().into_iter().flatten();
+fn rate(said: &Value, tracker: &Value) -> f64 {
+    let pairs = tracker["took"].as_array().into_iter().flatten();
     let count: u64 = pairs.filter_map(|pair| pair[1].as_u64()).sum();
     count as f64 / said["paces"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
 }
 
 /// Average seconds that a write spends in each stage, by the leader's recent batches. The rest of the clients' latency is due to
 /// edges, queues and the way from a follower to the leader.
-fn way(told: &[Told], leader: Option<u64>) -> Option<Value> {
+fn way(told: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
     let leading = told.iter().find(|one| leader == Some(u64::from(one.id())))?.said.as_ref().ok()?;
     let mean = |all: Vec<&Value>| {
         let took = gathered(all.into_iter());
@@ -177,11 +177,12 @@ fn way(told: &[Told], leader: Option<u64>) -> Option<Value> {
     };
     let stage = |name: &str| {
         let all = leading["paces"]["stages"].as_array()?;
-        mean(all.iter().filter(|pace| pace["op"] == name).map(|pace| &pace["took"]).collect())
+        mean(all.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["took"]).collect())
     };
     let said = told.iter().filter_map(|one| one.said.as_ref().ok());
-    let paces = said.flat_map(|said| said["paces"]["doors"].as_array().into_iter().flatten());
-    let whole = mean(paces.filter(|pace| pace["op"] == "write").map(|pace| &pace["took"]).collect())?;
+    let trackers = said.flat_map(|said| said["paces"]["doors"].as_array().into_iter().flatten());
+    let whole =
+        mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["took"]).collect())?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
     let disk = disk.min(commit);
     let rest = (whole - commit - apply).max(0.0);
@@ -189,15 +190,15 @@ fn way(told: &[Told], leader: Option<u64>) -> Option<Value> {
 }
 
 /// Latencies and rates of each kind of operation over all nodes; in seconds.
-fn speeds(told: &[Told]) -> Vec<Value> {
+fn speeds(told: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
     for said in told.iter().filter_map(|one| one.said.as_ref().ok()) {
-        for pace in said["paces"]["doors"].as_array().into_iter().flatten() {
+        for tracker in said["paces"]["doors"].as_array().into_iter().flatten() {
             let (door, op) =
-                (pace["of"].as_str().unwrap_or_default(), pace["op"].as_str().unwrap_or_default());
+                (tracker["of"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
             let (all, sum) = kinds.entry((door, op)).or_default();
-            all.push(&pace["took"]);
-            *sum += rate(said, pace);
+            all.push(&tracker["took"]);
+            *sum += rate(said, tracker);
         }
     }
     let shown = |((door, op), (all, rate)): ((&str, &str), (Vec<&Value>, f64))| {
@@ -212,14 +213,14 @@ fn speeds(told: &[Told]) -> Vec<Value> {
 }
 
 /// The kinds of operations that there have been since the nodes started.
-fn kinds(told: &[Told]) -> BTreeSet<(&str, &str)> {
+fn kinds(told: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
     let said = told.iter().filter_map(|one| one.said.as_ref().ok());
     let all = said.flat_map(|said| said["paces"]["kinds"].as_array().into_iter().flatten());
     all.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
 }
 
 /// The number of operations in each of the last seconds over all nodes, the newest last.
-fn past(told: &[Told]) -> Vec<u64> {
+fn past(told: &[MemberStatus]) -> Vec<u64> {
     let mut sum = Vec::new();
     for said in told.iter().filter_map(|one| one.said.as_ref().ok()) {
         for (ago, count) in said["paces"]["past"].as_array().into_iter().flatten().rev().enumerate() {
@@ -238,7 +239,7 @@ pub mod tests {
     use super::*;
 
     /// The answer of a healthy voter of three, after `spoil` has changed it.
-    pub fn told(id: u8, spoil: impl FnOnce(&mut Value)) -> Told {
+    pub fn told(id: u8, spoil: impl FnOnce(&mut Value)) -> MemberStatus {
         let mut said = json!({
             "status": {
                 "node": id, "leader": 1, "epoch": 7, "commit": 900, "applied": 900, "version": "1.0.0",
@@ -250,11 +251,11 @@ pub mod tests {
         });
         spoil(&mut said);
         let member = Member::new(NodeId(id), Incarnation(1), Role::Voter, format!("10.0.0.{id}:7400"));
-        Told { member, said: Ok(said) }
+        MemberStatus { member, said: Ok(said) }
     }
 
-    pub fn silent(id: u8) -> Told {
-        Told { said: Err("its process does not run".into()), ..told(id, |_| {}) }
+    pub fn silent(id: u8) -> MemberStatus {
+        MemberStatus { said: Err("its process does not run".into()), ..told(id, |_| {}) }
     }
 
     #[test]

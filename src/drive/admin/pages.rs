@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_doors::{Page, WholePicture};
 use quorate_pipeline::lane::Bell;
 
-use super::House;
+use super::Backend;
 use super::answer::{NOTHING, Reply};
 use crate::clock;
 
@@ -16,7 +16,7 @@ const STEP: Duration = Duration::from_millis(10);
 const LOOKS: u32 = 1_000;
 const LOOK: Duration = Duration::from_millis(2);
 
-impl House {
+impl Backend {
     pub async fn page(&self, door: u32, name: &str) -> Reply {
         if let Some(asked) = self.doors.ask(door, name) {
             self.bells.iter().for_each(|bell| bell.ring());

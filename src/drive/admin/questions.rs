@@ -11,7 +11,7 @@ use quorate_pipeline::lane::{Bell, Rx, Tx};
 use quorate_pipeline::parcel::{Answer, Ask, Status};
 use tokio::time;
 
-use super::glance::Glance;
+use super::cached_answer::CachedAnswer;
 use crate::bell::Doorbell;
 
 /// The time limit for an answer.
@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const PLAN_PATIENCE: Duration = Duration::from_secs(600);
 
 /// How long one answer serves all probes.
-const GLANCE: Nanos = Nanos(20_000_000);
+const STATUS_MAX_AGE: Nanos = Nanos(20_000_000);
 
 /// The first check for an answer comes soon. The time between checks doubles each time, up to this.
 const LOOK_MAX: Duration = Duration::from_millis(20);
@@ -35,7 +35,7 @@ pub struct Questions {
     /// Questions with a waiting caller, and their answers once they have come.
     open: RefCell<BTreeMap<u64, Option<Answer>>>,
     /// The status, shared by all probes.
-    glance: Glance<Result<Status, String>>,
+    cached_status: CachedAnswer<Result<Status, String>>,
 }
 
 /// A question with a waiting caller. It is removed if the caller stops waiting.
@@ -55,13 +55,13 @@ impl Questions {
             bell,
             asked: Cell::new(0),
             open: RefCell::default(),
-            glance: Glance::new(GLANCE),
+            cached_status: CachedAnswer::new(STATUS_MAX_AGE),
         }
     }
 
-    /// The status, at most `GLANCE` old.
-    pub async fn glance(&self) -> Result<Status, String> {
-        self.glance.take(async || self.status().await).await
+    /// The status, at most `STATUS_MAX_AGE` old.
+    pub async fn cached_status(&self) -> Result<Status, String> {
+        self.cached_status.take(async || self.status().await).await
     }
 
     pub async fn status(&self) -> Result<Status, String> {

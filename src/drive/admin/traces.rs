@@ -8,7 +8,7 @@ use quorate_observe::{Step, Trace, Wanted};
 use quorate_pipeline::parcel::{Answer, Ask};
 use serde_json::{Value, json};
 
-use super::House;
+use super::Backend;
 use super::others::PATIENCE;
 
 /// The most batches in one answer.
@@ -59,13 +59,13 @@ fn shown(node: u8, batch: &Trace) -> Value {
     })
 }
 
-impl House {
+impl Backend {
     /// The traces of this node alone.
     pub async fn own_traces(&self, word: &str) -> Result<Value, String> {
         let wanted = wanted(word).ok_or_else(|| {
             format!("{word:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")
         })?;
-        let node = self.questions.glance().await?.node.0;
+        let node = self.questions.cached_status().await?.node.0;
         match self.questions.ask(Ask::Traces(wanted)).await? {
             Answer::Traces(traces) => {
                 Ok(json!({ "traces": traces.iter().map(|batch| shown(node, batch)).collect::<Vec<_>>() }))
@@ -87,7 +87,7 @@ impl House {
     }
 
     async fn ask_traces(&self, word: &str) -> Result<Vec<Value>, String> {
-        let status = self.questions.glance().await?;
+        let status = self.questions.cached_status().await?;
         let others = status.others();
         let own = self.own_traces(word).await?;
         let mut said = self.others.ask(&others, &format!("trace {word}"), PATIENCE).await;

@@ -20,7 +20,7 @@ use crate::slow::Slow;
 const JOINED_MAX: usize = 1 << 20;
 
 /// The data of an operation.
-enum Cargo {
+enum Payload {
     Out(Block),
     /// Adjacent writes with their tokens, and their addresses for the kernel.
     Joined(Vec<(u64, Block)>, Vec<libc::iovec>),
@@ -28,7 +28,7 @@ enum Cargo {
 }
 
 /// A write that starts at the end of the turn, which may also ask for its neighbours.
-struct Asked {
+struct QueuedWrite {
     token: u64,
     file: File,
     offset: u64,
@@ -42,7 +42,7 @@ struct Op {
     /// Bytes moved so far.
     done: usize,
     len: usize,
-    cargo: Cargo,
+    cargo: Payload,
     /// Keeps the file open while the kernel works on it, even if it is renamed or removed.
     handle: Arc<std::fs::File>,
 }
@@ -55,7 +55,7 @@ pub struct Files {
     open: Vec<(File, Arc<std::fs::File>)>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
-    asked: Vec<Asked>,
+    asked: Vec<QueuedWrite>,
 }
 
 impl Files {
@@ -89,12 +89,12 @@ impl Files {
 
 impl Disk for EventLoop {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
-        self.files().asked.push(Asked { token, file, offset, block });
+        self.files().asked.push(QueuedWrite { token, file, offset, block });
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
         self.counters.disk_reads.add(1);
-        self.begin(token, file, offset, len, Cargo::In(BlockMut::zeroed(len)));
+        self.begin(token, file, offset, len, Payload::In(BlockMut::zeroed(len)));
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
@@ -124,9 +124,9 @@ impl EventLoop {
         let mut asked = std::mem::take(&mut files.asked);
         asked.sort_unstable_by_key(|write| (write.file, write.offset));
         let mut rest = asked.drain(..).peekable();
-        while let Some(Asked { token, file, offset, block }) = rest.next() {
+        while let Some(QueuedWrite { token, file, offset, block }) = rest.next() {
             let mut len = block.padded().len();
-            let mut cargo = Cargo::Out(block);
+            let mut cargo = Payload::Out(block);
             while let Some(next) = rest.next_if(|next| {
                 next.file == file
                     && next.offset == offset + len as u64
@@ -134,14 +134,14 @@ impl EventLoop {
             }) {
                 len += next.block.padded().len();
                 cargo = match cargo {
-                    Cargo::Joined(mut all, slices) => {
+                    Payload::Joined(mut all, slices) => {
                         all.push((next.token, next.block));
-                        Cargo::Joined(all, slices)
+                        Payload::Joined(all, slices)
                     }
-                    Cargo::Out(first) => {
-                        Cargo::Joined(vec![(token, first), (next.token, next.block)], Vec::new())
+                    Payload::Out(first) => {
+                        Payload::Joined(vec![(token, first), (next.token, next.block)], Vec::new())
                     }
-                    Cargo::In(_) => unreachable!("these are writes"),
+                    Payload::In(_) => unreachable!("these are writes"),
                 };
             }
             self.counters.disk_writes.add(1);
@@ -152,7 +152,7 @@ impl EventLoop {
         self.files().asked = asked; // Keeps the allocation.
     }
 
-    fn begin(&mut self, token: u64, file: File, offset: u64, len: usize, cargo: Cargo) {
+    fn begin(&mut self, token: u64, file: File, offset: u64, len: usize, cargo: Payload) {
         assert!(
             offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0,
             "whole pages only"
@@ -174,8 +174,8 @@ impl EventLoop {
         let op = files.ops[slot as usize].as_mut().expect("an operation under way");
         let (len, at) = (op.len - op.done, op.offset + op.done as u64);
         let request = match &mut op.cargo {
-            Cargo::Out(block) => Request::Write { from: block.padded()[op.done..].as_ptr(), len, at },
-            Cargo::Joined(all, slices) => {
+            Payload::Out(block) => Request::Write { from: block.padded()[op.done..].as_ptr(), len, at },
+            Payload::Joined(all, slices) => {
                 let mut done = op.done;
                 slices.clear();
                 for (_, block) in all {
@@ -191,7 +191,7 @@ impl EventLoop {
                 }
                 Request::WriteAll { from: slices.as_ptr(), count: slices.len(), at }
             }
-            Cargo::In(into) => Request::Read { into: into.bytes_mut()[op.done..].as_mut_ptr(), len, at },
+            Payload::In(into) => Request::Read { into: into.bytes_mut()[op.done..].as_mut_ptr(), len, at },
         };
         // SAFETY: until its completion the operation stays in the table and keeps its file and its memory: blocks, which are
         // never changed, with their list, or a buffer that has no other user.
@@ -222,24 +222,24 @@ impl EventLoop {
     }
 }
 
-impl Cargo {
+impl Payload {
     fn verb(&self) -> &'static str {
         match self {
-            Cargo::Out(_) | Cargo::Joined(..) => "write",
-            Cargo::In(_) => "read",
+            Payload::Out(_) | Payload::Joined(..) => "write",
+            Payload::In(_) => "read",
         }
     }
 
     /// Reports the result to each request.
     fn events(self, token: u64, result: Result<(), DiskFault>, mut tell: impl FnMut(DiskEvent)) {
         match self {
-            Cargo::Out(_) => tell(DiskEvent::Written { token, result }),
-            Cargo::Joined(all, _) => {
+            Payload::Out(_) => tell(DiskEvent::Written { token, result }),
+            Payload::Joined(all, _) => {
                 all.iter().for_each(|(token, _)| {
                     tell(DiskEvent::Written { token: *token, result: result.clone() })
                 });
             }
-            Cargo::In(into) => tell(DiskEvent::Read { token, result: result.map(|()| into.freeze()) }),
+            Payload::In(into) => tell(DiskEvent::Read { token, result: result.map(|()| into.freeze()) }),
         }
     }
 }

@@ -6,7 +6,7 @@ use super::settings::{Settings, list, number, port, switch, text};
 
 pub type Set = fn(&mut Settings, &Value) -> Result<(), String>;
 
-pub enum Does {
+pub enum Effect {
     Sets(Set),
     /// It tunes something that this server manages by itself, or gossip, which does not exist here.
     Nothing,
@@ -25,35 +25,35 @@ pub struct Key {
     pub is_switch: bool,
     /// The value with the same effect as leaving out the key.
     pub usual: &'static str,
-    pub does: Does,
+    pub effect: Effect,
 }
 
 const fn sets(path: &'static str, flag: &'static str, set: Set) -> Key {
-    Key { path, flag, is_switch: false, usual: "", does: Does::Sets(set) }
+    Key { path, flag, is_switch: false, usual: "", effect: Effect::Sets(set) }
 }
 
 const fn switches(path: &'static str, flag: &'static str, set: Set) -> Key {
-    Key { path, flag, is_switch: true, usual: "false", does: Does::Sets(set) }
+    Key { path, flag, is_switch: true, usual: "false", effect: Effect::Sets(set) }
 }
 
 const fn idle(path: &'static str, flag: &'static str) -> Key {
-    Key { path, flag, is_switch: false, usual: "", does: Does::Nothing }
+    Key { path, flag, is_switch: false, usual: "", effect: Effect::Nothing }
 }
 
 const fn idle_switch(path: &'static str, flag: &'static str) -> Key {
-    Key { path, flag, is_switch: true, usual: "false", does: Does::Nothing }
+    Key { path, flag, is_switch: true, usual: "false", effect: Effect::Nothing }
 }
 
 const fn lacks(path: &'static str, flag: &'static str, usual: &'static str, instead: &'static str) -> Key {
-    Key { path, flag, is_switch: false, usual, does: Does::Lacks(instead) }
+    Key { path, flag, is_switch: false, usual, effect: Effect::Lacks(instead) }
 }
 
 const fn lacks_switch(path: &'static str, flag: &'static str, instead: &'static str) -> Key {
-    Key { path, flag, is_switch: true, usual: "false", does: Does::Lacks(instead) }
+    Key { path, flag, is_switch: true, usual: "false", effect: Effect::Lacks(instead) }
 }
 
 const fn refused(path: &'static str, flag: &'static str, instead: &'static str) -> Key {
-    Key { path, flag, is_switch: false, usual: "false", does: Does::Refused(instead) }
+    Key { path, flag, is_switch: false, usual: "false", effect: Effect::Refused(instead) }
 }
 
 const MEMBERS: &str = "there is no gossip; -members names the servers";
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn the_documentation_lists_the_supported_keys() {
         let text = include_str!("../../doors/consul/README.md");
-        for key in KEYS.iter().filter(|key| matches!(key.does, Does::Sets(_) | Does::Refused(_))) {
+        for key in KEYS.iter().filter(|key| matches!(key.effect, Effect::Sets(_) | Effect::Refused(_))) {
             let name = if key.path.is_empty() { format!("-{}", key.flag) } else { key.path.into() };
             assert!(text.contains(&format!("`{name}`")), "src/doors/consul/README.md does not name {name}");
         }

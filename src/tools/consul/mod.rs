@@ -2,22 +2,22 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `said` | reads the command line and the files |
+//! | `raw_settings` | reads the command line and the files |
 //! | `keys` | the table: what each key sets |
 //! | `settings` | converts them into a configuration |
 //! | `tls` | the same for certificates |
 //! | `register` | the services and checks that the files define |
 
 mod keys;
+mod raw_settings;
 mod register;
-mod said;
 mod settings;
 mod tls;
 
 use keys::KEYS;
 use quorate_doors::consul::VERSION;
 use quorate_drive as drive;
-use said::Stop;
+use raw_settings::Stop;
 use settings::{Plan, Settings};
 
 use crate::tools::serve;
@@ -59,9 +59,9 @@ pub fn run(args: &[String]) -> Result<(), String> {
 }
 
 fn plan(flags: &[String]) -> Result<Plan, Stop> {
-    let said = said::read(flags)?;
+    let raw = raw_settings::read(flags)?;
     let mut settings = Settings::default();
-    let mut warnings = said.carry_out(&mut settings).map_err(Stop::Refused)?;
+    let mut warnings = raw.apply(&mut settings).map_err(Stop::Refused)?;
     let more = settings
         .more
         .as_deref()
@@ -94,8 +94,8 @@ fn settle(plan: &mut Plan) -> Result<(), String> {
 }
 
 fn help() -> String {
-    let flags = |wanted: fn(&keys::Does) -> bool| {
-        let all = KEYS.iter().filter(|key| wanted(&key.does));
+    let flags = |wanted: fn(&keys::Effect) -> bool| {
+        let all = KEYS.iter().filter(|key| wanted(&key.effect));
         let names = all.map(|key| match (key.path, key.flag) {
             (path, "") => format!("  {path}\n"),
             ("", flag) => format!("  -{flag}\n"),
@@ -108,7 +108,7 @@ fn help() -> String {
          These are supported, as flags or in files:\n{}\nThese are refused, with an error that names an alternative:\n\
          {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
          of `quorate serve`.\n",
-        flags(|does| matches!(does, keys::Does::Sets(_))),
-        flags(|does| matches!(does, keys::Does::Refused(_)))
+        flags(|effect| matches!(effect, keys::Effect::Sets(_))),
+        flags(|effect| matches!(effect, keys::Effect::Refused(_)))
     )
 }

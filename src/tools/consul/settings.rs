@@ -100,14 +100,14 @@ pub fn text(value: &Value, place: &mut String) -> Set {
 }
 
 pub fn switch(value: &Value, place: &mut bool) -> Set {
-    let said = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    *place = said.ok_or("is neither true nor false")?;
+    let raw = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+    *place = raw.ok_or("is neither true nor false")?;
     Ok(())
 }
 
 pub fn number(value: &Value, place: &mut i64) -> Set {
-    let said = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *place = said.ok_or("is not a number")?;
+    let raw = value.as_i64().or_else(|| value.as_str()?.parse().ok());
+    *place = raw.ok_or("is not a number")?;
     Ok(())
 }
 
@@ -170,12 +170,11 @@ impl Settings {
         if port <= 0 {
             return Ok(Listen::Off);
         }
-        let said = if own.is_empty() { &self.client } else { own };
-        let first = said.split_whitespace().next().unwrap_or_default();
+        let raw = if own.is_empty() { &self.client } else { own };
+        let first = raw.split_whitespace().next().unwrap_or_default();
         let ip = first.parse::<IpAddr>();
-        let ip = ip.map_err(|_| {
-            format!("client_addr: {said:?} is not an IP address; templates are not supported")
-        })?;
+        let ip = ip
+            .map_err(|_| format!("client_addr: {raw:?} is not an IP address; templates are not supported"))?;
         Ok(Listen::At(SocketAddr::new(ip, port as u16)))
     }
 
@@ -326,17 +325,17 @@ impl Settings {
 mod tests {
     use quorate_wire::hcl;
 
-    use super::super::said::{Said, read};
+    use super::super::raw_settings::{RawSettings, read};
     use super::*;
 
     fn plan(flags: &[&str], file: &str) -> Result<Plan, String> {
         let mut settings = Settings::default();
-        let mut said = Said::default();
-        said.add(&hcl::parse(file).unwrap(), "");
-        let mut warnings = said.carry_out(&mut settings)?;
+        let mut raw = RawSettings::default();
+        raw.add(&hcl::parse(file).unwrap(), "");
+        let mut warnings = raw.apply(&mut settings)?;
         let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-        let said = read(&flags).map_err(|why| format!("{why:?}"))?;
-        warnings.extend(said.carry_out(&mut settings)?);
+        let raw = read(&flags).map_err(|why| format!("{why:?}"))?;
+        warnings.extend(raw.apply(&mut settings)?);
         let mut plan = settings.plan(config::Args::default(), 2)?;
         plan.warnings.splice(..0, warnings);
         Ok(plan)

@@ -8,7 +8,7 @@ use crate::tools::etcd::urls;
 
 /// The syntax of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum ValueKind {
     Text,
     /// The value may be left out.
     Bool,
@@ -16,7 +16,7 @@ pub enum Takes {
     Span,
 }
 
-pub enum Does {
+pub enum Effect {
     Sets(fn(&mut Settings, &str) -> Result<(), String>),
     /// It tunes something that this server manages by itself.
     Nothing,
@@ -28,38 +28,38 @@ pub enum Does {
 
 pub struct Flag {
     pub name: &'static str,
-    pub takes: Takes,
+    pub takes: ValueKind,
     /// The value with the same effect as leaving out the flag.
     pub usual: &'static str,
-    pub does: Does,
+    pub effect: Effect,
 }
 
 const fn sets(name: &'static str, set: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
-    Flag { name, takes: Takes::Text, usual: "", does: Does::Sets(set) }
+    Flag { name, takes: ValueKind::Text, usual: "", effect: Effect::Sets(set) }
 }
 
 const fn switches(name: &'static str, set: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
-    Flag { name, takes: Takes::Bool, usual: "false", does: Does::Sets(set) }
+    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Sets(set) }
 }
 
 const fn idle(name: &'static str) -> Flag {
-    Flag { name, takes: Takes::Text, usual: "", does: Does::Nothing }
+    Flag { name, takes: ValueKind::Text, usual: "", effect: Effect::Nothing }
 }
 
 const fn idle_switch(name: &'static str) -> Flag {
-    Flag { name, takes: Takes::Bool, usual: "false", does: Does::Nothing }
+    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Nothing }
 }
 
 const fn lacks(name: &'static str, usual: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: Takes::Text, usual, does: Does::Lacks(instead) }
+    Flag { name, takes: ValueKind::Text, usual, effect: Effect::Lacks(instead) }
 }
 
 const fn refused(name: &'static str, usual: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: Takes::Text, usual, does: Does::Refused(instead) }
+    Flag { name, takes: ValueKind::Text, usual, effect: Effect::Refused(instead) }
 }
 
 const fn refused_switch(name: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: Takes::Bool, usual: "false", does: Does::Refused(instead) }
+    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Refused(instead) }
 }
 
 const DISCOVERY: &str = "there is no discovery; name the members in --initial-cluster";
@@ -217,9 +217,9 @@ pub const FLAGS: &[Flag] = &[
     idle_switch("peer-skip-client-san-verification"),
     Flag {
         name: "watch-progress-notify-interval",
-        takes: Takes::Span,
+        takes: ValueKind::Span,
         usual: "",
-        does: Does::Sets(|s, v| {
+        effect: Effect::Sets(|s, v| {
             s.progress = Some(span(v)?);
             Ok(())
         }),
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn the_documentation_lists_the_mapped_flags() {
         let text = include_str!("../../doors/etcd/README.md");
-        for flag in FLAGS.iter().filter(|flag| matches!(flag.does, Does::Sets(_) | Does::Refused(_))) {
+        for flag in FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Sets(_) | Effect::Refused(_))) {
             assert!(
                 text.contains(&format!("`{}`", flag.name)),
                 "src/doors/etcd/README.md does not name {}",

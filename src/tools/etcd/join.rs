@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
 use quorate_tls as tls;
 
+use crate::tools::discovery::{self, Answer};
 use crate::tools::etcd::settings::Plan;
 use crate::tools::etcd::urls::Url;
-use crate::tools::fellows::{self, Answer};
 
 /// The time limit until a member knows this node: `etcdctl member add` has just returned, and not all members have heard of it.
 const KNOWN: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ const KNOWN: Duration = Duration::from_secs(10);
 pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
     let (begin, own, mut known) = (Instant::now(), &plan.own, false);
     loop {
-        let mut said = Vec::new();
+        let mut errors = Vec::new();
         for (url, answer) in ask(plan)? {
             match answer {
                 Ok((cluster, members)) => match itself(&members, own) {
@@ -27,7 +27,7 @@ pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
                     Some(member) => return Err(was_here(plan, member)),
                     None => known |= !members.members().is_empty(),
                 },
-                Err(why) => said.push(format!("{url}: {why}")),
+                Err(why) => errors.push(format!("{url}: {why}")),
             }
         }
         if begin.elapsed() > KNOWN {
@@ -37,7 +37,7 @@ pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
                     plan.config.doors.etcd.name.as_deref().unwrap_or_default()
                 ),
                 false => {
-                    format!("no member in --initial-cluster returned the member list: {}", said.join("; "))
+                    format!("no member in --initial-cluster returned the member list: {}", errors.join("; "))
                 }
             });
         }
@@ -81,6 +81,6 @@ fn ask(plan: &Plan) -> Result<Vec<(Url, Answer)>, String> {
         None => Ok(tls::client_of_anybody()),
     };
     let tls = paths.map(trust).transpose().map_err(|why| why.to_string())?;
-    let answers = fellows::ask(&plan.config, tls.as_ref(), plan.others.iter().map(|url| &*url.place))?;
+    let answers = discovery::ask(&plan.config, tls.as_ref(), plan.others.iter().map(|url| &*url.place))?;
     Ok(plan.others.iter().cloned().zip(answers).collect())
 }

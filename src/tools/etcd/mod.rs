@@ -2,23 +2,23 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `said` | reads flags, variables and the file, and decides which applies |
+//! | `raw_settings` | reads flags, variables and the file, and decides which applies |
 //! | `flags` | the table: what each flag sets |
 //! | `settings`, `urls` | converts them into a configuration |
 //! | `join` | finds the cluster of a node without data |
 
 mod flags;
 mod join;
-mod said;
+mod raw_settings;
 mod self_signed;
 mod settings;
 mod urls;
 
-use flags::{Does, FLAGS};
+use flags::{Effect, FLAGS};
 use quorate_doors::etcd::VERSION;
 use quorate_drive as drive;
 use quorate_drive::config::Config;
-use said::{Said, Stop};
+use raw_settings::{RawSettings, Stop};
 use settings::{Plan, Settings};
 
 use crate::tools::serve;
@@ -67,8 +67,8 @@ fn plan(args: &[String]) -> Result<Plan, Stop> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let said = said::read(args, &environment, |path| std::fs::read_to_string(path))?;
-    let (settings, mut warnings) = set(said).map_err(Stop::Refused)?;
+    let raw = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
+    let (settings, mut warnings) = set(raw).map_err(Stop::Refused)?;
     let more = settings
         .more
         .as_deref()
@@ -83,24 +83,24 @@ fn plan(args: &[String]) -> Result<Plan, Stop> {
 }
 
 /// Applies the values to the settings. Returns warnings for those without an effect.
-fn set(said: Said) -> Result<(Settings, Vec<String>), String> {
+fn set(raw: RawSettings) -> Result<(Settings, Vec<String>), String> {
     let (mut settings, mut warnings, mut idle) = (Settings::default(), Vec::new(), Vec::new());
-    for (flag, value) in said.values {
-        match flag.does {
-            Does::Sets(set) => {
+    for (flag, value) in raw.values {
+        match flag.effect {
+            Effect::Sets(set) => {
                 set(&mut settings, &value).map_err(|why| format!("--{}={value}: {why}", flag.name))?;
             }
             _ if value == flag.usual => {}
-            Does::Nothing => idle.push(flag.name.to_owned()),
-            Does::Lacks(instead) => warnings.push(format!("--{} has no effect: {instead}", flag.name)),
-            Does::Refused(instead) => return Err(format!("--{} is refused: {instead}", flag.name)),
+            Effect::Nothing => idle.push(flag.name.to_owned()),
+            Effect::Lacks(instead) => warnings.push(format!("--{} has no effect: {instead}", flag.name)),
+            Effect::Refused(instead) => return Err(format!("--{} is refused: {instead}", flag.name)),
         }
     }
     if !idle.is_empty() {
         warnings.push(format!("ignoring tuning flags that do not apply: --{}", idle.join(", --")));
     }
-    if !said.unknown.is_empty() {
-        warnings.push(format!("ignoring unknown settings: {}", said.unknown.join(", ")));
+    if !raw.unknown.is_empty() {
+        warnings.push(format!("ignoring unknown settings: {}", raw.unknown.join(", ")));
     }
     Ok((settings, warnings))
 }
@@ -142,8 +142,9 @@ fn was_etcds(plan: &Plan) -> String {
 }
 
 fn help() -> String {
-    let names = |wanted: fn(&Does) -> bool| {
-        let names = FLAGS.iter().filter(|flag| wanted(&flag.does)).map(|flag| format!("  --{}\n", flag.name));
+    let names = |wanted: fn(&Effect) -> bool| {
+        let names =
+            FLAGS.iter().filter(|flag| wanted(&flag.effect)).map(|flag| format!("  --{}\n", flag.name));
         names.collect::<String>()
     };
     format!(
@@ -151,7 +152,7 @@ fn help() -> String {
          These are supported:\n{}\nThese are refused, with an error that names an alternative:\n\
          {}\nAll other etcd flags are accepted and reported as having no effect.\n\
          --quorate-config names a file with keys of `quorate serve`, such as disk, admin and peer-secret.\n",
-        names(|does| matches!(does, Does::Sets(_))),
-        names(|does| matches!(does, Does::Refused(_)))
+        names(|effect| matches!(effect, Effect::Sets(_))),
+        names(|effect| matches!(effect, Effect::Refused(_)))
     )
 }

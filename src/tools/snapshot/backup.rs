@@ -16,7 +16,7 @@ use crate::tools::nodes::Nodes;
 
 #[derive(clap::Args)]
 #[group(skip)]
-pub struct Kept {
+pub struct BackupArgs {
     /// A folder for backups, instead of FILE. Their names contain cluster, date and batch.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     to: Option<PathBuf>,
@@ -39,7 +39,7 @@ const PART: &str = "quorate.part";
 /// The shortest and the longest pause before another try.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-impl Kept {
+impl BackupArgs {
     pub fn run(&self, existing: bool, mut nodes: Nodes) -> Result<(), String> {
         let Some(Nanos(every)) = self.every else { return self.make(existing, &nodes) };
         let every = Duration::from_nanos(every);

@@ -2,16 +2,16 @@
 //! restores a cluster from it.
 
 mod backup;
-mod lone;
 mod replay;
 mod save;
+mod standalone;
 
 use std::path::PathBuf;
 
-pub use lone::load;
 use quorate_drive as drive;
 use quorate_drive::config;
 pub use save::publish;
+pub use standalone::load;
 
 use crate::tools::nodes::Nodes;
 
@@ -32,7 +32,7 @@ enum Action {
         #[arg(long)]
         existing: bool,
         #[command(flatten)]
-        kept: backup::Kept,
+        kept: backup::BackupArgs,
         #[command(flatten)]
         nodes: Nodes,
     },
@@ -57,11 +57,11 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Save { file: Some(file), existing, nodes, .. } => save::once(&file, existing, &nodes),
         Action::Save { file: None, existing, kept, nodes } => kept.run(existing, nodes),
         Action::Verify { file } => {
-            let (lone, checked, machine) = lone::load(&file)?;
+            let (standalone, checked, machine) = standalone::load(&file)?;
             let (records, bytes) = machine.size();
             println!(
                 "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
-                lone.path.display(),
+                standalone.path.display(),
                 checked.trailer.cluster,
                 checked.trailer.index
             );
@@ -70,11 +70,11 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Replay(args) => replay::run(&args),
         Action::Restore { file, config, keys } => {
             let config = super::serve::checked(config.as_deref(), *keys, config::Args::default())?;
-            let (mut lone, checked, machine) = lone::load(&file)?;
+            let (mut standalone, checked, machine) = standalone::load(&file)?;
             let newest = machine.core().newest_life();
             drop(machine);
             let cluster =
-                drive::format_over(&config, &checked, newest, &mut lone).map_err(|e| e.to_string())?;
+                drive::format_over(&config, &checked, newest, &mut standalone).map_err(|e| e.to_string())?;
             println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
             Ok(())
         }

@@ -15,8 +15,8 @@ use quorate_realms::machine::Applied;
 use quorate_realms::{Effects, Machine, Stamp};
 use quorate_state::Command;
 
-use super::lone::{self, Lone};
 use super::publish;
+use super::standalone::{self, StandaloneFile};
 use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]
@@ -55,7 +55,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     if args.to.exists() {
         return Err(of(&args.to, &"it exists; name another file"));
     }
-    let (_, checked, mut machine) = lone::load(&args.file)?;
+    let (_, checked, mut machine) = standalone::load(&args.file)?;
     let cluster = checked.trailer.cluster;
     let base = snapshot::base_of(&checked.seal)
         .ok_or_else(|| of(&args.file, &"it comes from a build whose snapshots do not support replay"))?;
@@ -68,11 +68,13 @@ pub fn run(args: &Args) -> Result<(), String> {
 
     let part = args.to.with_added_extension("part");
     let chunks = Chunks(machine.freeze(last.base.index));
-    let written = Lone::begin(&part, last.base.index).map_err(|why| of(&part, &why)).and_then(|mut lone| {
-        snapshot::write(&mut lone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)
-            .map_err(|why| of(&part, &why))?;
-        lone.sync().and_then(|()| publish(&part, &args.to)).map_err(|why| of(&args.to, &why))
-    });
+    let written = StandaloneFile::begin(&part, last.base.index).map_err(|why| of(&part, &why)).and_then(
+        |mut standalone| {
+            snapshot::write(&mut standalone, cluster, File::Snapshot(last.base.index), chunks, |_| last.base)
+                .map_err(|why| of(&part, &why))?;
+            standalone.sync().and_then(|()| publish(&part, &args.to)).map_err(|why| of(&args.to, &why))
+        },
+    );
     written.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
     println!(
         "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",

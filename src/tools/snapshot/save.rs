@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_journal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
-use super::lone;
+use super::standalone;
 use crate::tools::http::{self, Door};
 use crate::tools::nodes::{self, Nodes};
 
@@ -38,7 +38,7 @@ pub fn told(path: &Path, trailer: &Trailer, from: &Door) -> String {
 /// Makes the cluster take a snapshot, writes it to `part` and checks it. Removes the file if it is incomplete.
 pub fn pull(part: &Path, existing: bool, nodes: &Nodes) -> Result<(Trailer, Door), String> {
     let from = if existing { nodes.doors()?.swap_remove(0) } else { take(nodes)? };
-    let trailer = fetch(&from, part).and_then(|()| lone::verify(part)).inspect_err(|_| {
+    let trailer = fetch(&from, part).and_then(|()| standalone::verify(part)).inspect_err(|_| {
         let _ = std::fs::remove_file(part);
     })?;
     Ok((trailer, from))

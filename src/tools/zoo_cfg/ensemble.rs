@@ -12,7 +12,7 @@ use quorate_drive::config::{self, ByHost, Clients, Config};
 use quorate_realms::tree::servers::Server;
 use quorate_tls as tls;
 
-use super::Around;
+use super::Environment;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Ensemble {
@@ -33,7 +33,7 @@ impl Ensemble {
         mut servers: Vec<Server>,
         me: u8,
         anywhere: bool,
-        around: &Around<'_>,
+        environment: &Environment<'_>,
     ) -> Result<Ensemble, String> {
         servers.sort_by_key(|server| server.id);
         if servers.len() > MEMBERS_MAX {
@@ -44,15 +44,17 @@ impl Ensemble {
         let listen = if own.is_anywhere() || anywhere {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), own.port)
         } else {
-            let found = (around.resolve)(&own.host, own.port);
+            let found = (environment.resolve)(&own.host, own.port);
             found.ok_or_else(|| {
                 format!("server.{me}: {} has no address; name one that this host can find", own.host)
             })?
         };
         if own.is_anywhere() {
             // The other servers' files name this host by its host name.
-            own.host =
-                (around.read)("/proc/sys/kernel/hostname".as_ref()).unwrap_or_default().trim().to_owned();
+            own.host = (environment.read)("/proc/sys/kernel/hostname".as_ref())
+                .unwrap_or_default()
+                .trim()
+                .to_owned();
         }
         let members: Vec<_> = servers.iter().map(|server| (server.id, server.address())).collect();
         let named: Vec<String> = members.iter().map(|(id, at)| format!("{id}={at}")).collect();

@@ -18,7 +18,7 @@ fn mapped_on(own: &str, text: &str, id: &str) -> Result<Zoo, String> {
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
-    map(text, &Around { read: &read, resolve: &resolve })
+    map(text, &Environment { read: &read, resolve: &resolve })
 }
 
 fn mapped(text: &str, id: &str) -> Result<Zoo, String> {

@@ -10,9 +10,9 @@ fn planned(flags: &[&str]) -> Result<Plan, String> {
 
 fn planned_with(flags: &[&str], more: config::Args) -> Result<Plan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let said =
-        crate::tools::etcd::said::read(&args, &[], |_| unreachable!()).map_err(|stop| format!("{stop:?}"))?;
-    let (settings, _) = crate::tools::etcd::set(said)?;
+    let raw = crate::tools::etcd::raw_settings::read(&args, &[], |_| unreachable!())
+        .map_err(|stop| format!("{stop:?}"))?;
+    let (settings, _) = crate::tools::etcd::set(raw)?;
     settings.plan(more, 2)
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_wire::hcl;
 use serde_json::{Map, Value};
 
-use super::keys::{self, Does, Key};
+use super::keys::{self, Effect, Key};
 use super::settings::Settings;
 
 /// Why the server does not start.
@@ -18,13 +18,13 @@ pub enum Stop {
 
 /// Each key with its value; later ones take precedence.
 #[derive(Default)]
-pub struct Said {
+pub struct RawSettings {
     values: Vec<(&'static Key, Value)>,
     unknown: Vec<String>,
 }
 
-pub fn read(args: &[String]) -> Result<Said, Stop> {
-    let (mut said, mut flags, mut args) = (Said::default(), Vec::new(), args.iter());
+pub fn read(args: &[String]) -> Result<RawSettings, Stop> {
+    let (mut raw, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
     let refused = |why: String| Stop::Refused(why);
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
@@ -50,11 +50,11 @@ pub fn read(args: &[String]) -> Result<Said, Stop> {
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => files(Path::new(&value)).and_then(|all| said.read_files(&all)).map_err(refused)?,
+            None => files(Path::new(&value)).and_then(|all| raw.read_files(&all)).map_err(refused)?,
         }
     }
-    said.values.extend(flags);
-    Ok(said)
+    raw.values.extend(flags);
+    Ok(raw)
 }
 
 /// Returns the file, or the files of a directory in the order of their names.
@@ -69,7 +69,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(all)
 }
 
-impl Said {
+impl RawSettings {
     fn read_files(&mut self, files: &[PathBuf]) -> Result<(), String> {
         for file in files {
             let wrong = |why: String| format!("{}: {why}", file.display());
@@ -100,18 +100,18 @@ impl Said {
     }
 
     /// Applies the values to the settings. Returns warnings for those without an effect.
-    pub fn carry_out(self, settings: &mut Settings) -> Result<Vec<String>, String> {
+    pub fn apply(self, settings: &mut Settings) -> Result<Vec<String>, String> {
         let mut warnings = Vec::new();
         for (key, value) in self.values {
             let name = if key.path.is_empty() { key.flag } else { key.path };
             let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let is_usual = shown == key.usual || shown == "-1";
-            match key.does {
-                Does::Sets(set) => set(settings, &value).map_err(|why| format!("{name}: {why}"))?,
-                Does::Lacks(instead) if !is_usual => {
+            match key.effect {
+                Effect::Sets(set) => set(settings, &value).map_err(|why| format!("{name}: {why}"))?,
+                Effect::Lacks(instead) if !is_usual => {
                     warnings.push(format!("{name} has no effect: {instead}"));
                 }
-                Does::Refused(instead) if !is_usual => return Err(format!("{name} is refused: {instead}")),
+                Effect::Refused(instead) if !is_usual => return Err(format!("{name} is refused: {instead}")),
                 _ => {}
             }
         }

@@ -4,7 +4,7 @@
 
 use yaml_rust2::{Yaml, YamlLoader};
 
-use crate::tools::etcd::flags::{FLAGS, Flag, Takes, find};
+use crate::tools::etcd::flags::{FLAGS, Flag, ValueKind, find};
 
 /// Why the server does not start.
 #[derive(Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Stop {
 
 /// Each flag with its value as text.
 #[derive(Debug, Default)]
-pub struct Said {
+pub struct RawSettings {
     pub values: Vec<(&'static Flag, String)>,
     /// Unknown variables and keys.
     pub unknown: Vec<String>,
@@ -36,7 +36,7 @@ pub fn read(
     args: &[String],
     environment: &[(String, String)],
     file: impl Fn(&str) -> std::io::Result<String>,
-) -> Result<Said, Stop> {
+) -> Result<RawSettings, Stop> {
     let (values, from_flag) = command_line(args)?;
     let from_variable =
         || environment.iter().find(|(key, _)| *key == variable(FILE)).map(|(_, path)| path.clone());
@@ -45,22 +45,22 @@ pub fn read(
         let text = file(&path).map_err(|why| at(format!("cannot be read: {why}")))?;
         return from_yaml(&text).map_err(at);
     }
-    let mut said = Said { values, unknown: Vec::new() };
-    let typed = said.values.len();
+    let mut raw = RawSettings { values, unknown: Vec::new() };
+    let typed = raw.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
         match FLAGS.iter().find(|flag| variable(flag.name) == *key || variable(&old(flag.name)) == *key) {
-            Some(flag) if said.values[..typed].iter().any(|(typed, _)| typed.name == flag.name) => {
+            Some(flag) if raw.values[..typed].iter().any(|(typed, _)| typed.name == flag.name) => {
                 return Err(Stop::Refused(format!(
                     "--{} and {key} are both given; unset the variable or leave out the flag",
                     flag.name
                 )));
             }
             Some(_) if value.is_empty() => {}
-            Some(flag) => said.values.push((flag, checked(flag, value.clone()).map_err(Stop::Refused)?)),
-            None => said.unknown.push(key.clone()),
+            Some(flag) => raw.values.push((flag, checked(flag, value.clone()).map_err(Stop::Refused)?)),
+            None => raw.unknown.push(key.clone()),
         }
     }
-    Ok(said)
+    Ok(raw)
 }
 
 fn variable(name: &str) -> String {
@@ -102,7 +102,7 @@ fn command_line(args: &[String]) -> Result<(Values, Option<String>), Stop> {
         };
         let value = match given {
             Some(value) => value,
-            None if flag.is_some_and(|flag| flag.takes == Takes::Bool) => "true".to_owned(),
+            None if flag.is_some_and(|flag| flag.takes == ValueKind::Bool) => "true".to_owned(),
             None => {
                 rest.next().cloned().ok_or_else(|| Stop::Usage(format!("flag needs an argument: -{name}")))?
             }
@@ -121,19 +121,21 @@ fn command_line(args: &[String]) -> Result<(Values, Option<String>), Stop> {
 /// Normalizes a boolean value to `true` or `false`.
 fn checked(flag: &Flag, value: String) -> Result<String, String> {
     match (flag.takes, &value[..]) {
-        (Takes::Text | Takes::Span, _) => Ok(value),
-        (Takes::Bool, "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok("true".into()),
-        (Takes::Bool, "0" | "f" | "F" | "false" | "FALSE" | "False") => Ok("false".into()),
-        (Takes::Bool, _) => Err(format!("invalid boolean value {value:?} for -{}: parse error", flag.name)),
+        (ValueKind::Text | ValueKind::Span, _) => Ok(value),
+        (ValueKind::Bool, "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok("true".into()),
+        (ValueKind::Bool, "0" | "f" | "F" | "false" | "FALSE" | "False") => Ok("false".into()),
+        (ValueKind::Bool, _) => {
+            Err(format!("invalid boolean value {value:?} for -{}: parse error", flag.name))
+        }
     }
 }
 
 /// The keys are the names of the flags, except in the two groups for certificates.
-fn from_yaml(text: &str) -> Result<Said, String> {
+fn from_yaml(text: &str) -> Result<RawSettings, String> {
     let documents = YamlLoader::load_from_str(text).map_err(|why| format!("it is not valid YAML: {why}"))?;
-    let mut said = Said::default();
+    let mut raw = RawSettings::default();
     let keys = match documents.into_iter().next() {
-        None | Some(Yaml::Null) => return Ok(said),
+        None | Some(Yaml::Null) => return Ok(raw),
         Some(Yaml::Hash(keys)) => keys,
         Some(_) => return Err("it is not a mapping of keys to values".into()),
     };
@@ -144,7 +146,7 @@ fn from_yaml(text: &str) -> Result<Said, String> {
             "peer-transport-security" => "peer-",
             "discovery-config" => "discovery-",
             _ => {
-                said.take(&key, &key, value)?;
+                raw.take(&key, &key, value)?;
                 continue;
             }
         };
@@ -159,13 +161,13 @@ fn from_yaml(text: &str) -> Result<Said, String> {
                 ("allowed-cn" | "allowed-hostname", "") => format!("client-cert-{name}"),
                 _ => format!("{group}{name}"),
             };
-            said.take(&flag, &format!("{key}.{name}"), value)?;
+            raw.take(&flag, &format!("{key}.{name}"), value)?;
         }
     }
-    Ok(said)
+    Ok(raw)
 }
 
-impl Said {
+impl RawSettings {
     fn take(&mut self, name: &str, shown: &str, value: Yaml) -> Result<(), String> {
         let Some(flag) = find(name) else {
             self.unknown.push(shown.to_owned());
@@ -173,7 +175,7 @@ impl Said {
         };
         let Some(text) = plain(value) else { return Err(format!("{shown} has no plain value")) };
         if !text.is_empty() {
-            let text = if flag.takes == Takes::Span { format!("{text}ns") } else { text };
+            let text = if flag.takes == ValueKind::Span { format!("{text}ns") } else { text };
             self.values.push((flag, checked(flag, text)?));
         }
         Ok(())
@@ -196,16 +198,16 @@ fn plain(value: Yaml) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn said(
+    fn parsed(
         args: &[&str],
         environment: &[(&str, &str)],
         file: &str,
     ) -> Result<Vec<(&'static str, String)>, Stop> {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        let said = read(&args, &environment, |_| Ok(file.to_owned()))?;
-        let unknown = said.unknown.into_iter().map(|name| ("?", name));
-        Ok(said.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
+        let raw = read(&args, &environment, |_| Ok(file.to_owned()))?;
+        let unknown = raw.unknown.into_iter().map(|name| ("?", name));
+        Ok(raw.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
     }
 
     fn all(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, Stop> {
@@ -222,9 +224,9 @@ mod tests {
             ("data-dir", "-d"),
             ("peer-client-cert-auth", "false"),
         ];
-        assert_eq!(said(&args, &[], ""), all(&wanted));
+        assert_eq!(parsed(&args, &[], ""), all(&wanted));
         assert_eq!(
-            said(&["--experimental-initial-corrupt-check=true"], &[], ""),
+            parsed(&["--experimental-initial-corrupt-check=true"], &[], ""),
             all(&[("initial-corrupt-check", "true")])
         );
     }
@@ -233,29 +235,29 @@ mod tests {
     #[test]
     fn flags_that_etcd_refuses_are_refused() {
         let usage = |text: &str| Err(Stop::Usage(text.into()));
-        assert_eq!(said(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
-        assert_eq!(said(&["--name"], &[], ""), usage("flag needs an argument: -name"));
-        assert_eq!(said(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
+        assert_eq!(parsed(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
+        assert_eq!(parsed(&["--name"], &[], ""), usage("flag needs an argument: -name"));
+        assert_eq!(parsed(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
         let parse = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
-        assert_eq!(said(&["--client-cert-auth=perhaps"], &[], ""), usage(parse));
+        assert_eq!(parsed(&["--client-cert-auth=perhaps"], &[], ""), usage(parse));
         for stray in [&["stray"][..], &["--client-cert-auth", "true"], &["--", "x"], &["-"]] {
             assert!(
-                matches!(said(stray, &[], ""), Err(Stop::Refused(why)) if why.contains("not a valid flag"))
+                matches!(parsed(stray, &[], ""), Err(Stop::Refused(why)) if why.contains("not a valid flag"))
             );
         }
-        assert_eq!(said(&["--version"], &[], ""), Err(Stop::Version));
-        assert_eq!(said(&["-h"], &[], ""), Err(Stop::Help));
+        assert_eq!(parsed(&["--version"], &[], ""), Err(Stop::Version));
+        assert_eq!(parsed(&["-h"], &[], ""), Err(Stop::Help));
     }
 
     #[test]
     fn environment_variables_supply_missing_flags() {
         let environment = [("ETCD_NAME", "a"), ("ETCD_PORT", "tcp://"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
         assert_eq!(
-            said(&["--log-level=warn"], &environment, ""),
+            parsed(&["--log-level=warn"], &environment, ""),
             all(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")])
         );
         assert!(
-            matches!(said(&["--name=b"], &environment, ""), Err(Stop::Refused(why)) if why.contains("ETCD_NAME"))
+            matches!(parsed(&["--name=b"], &environment, ""), Err(Stop::Refused(why)) if why.contains("ETCD_NAME"))
         );
     }
 
@@ -275,10 +277,10 @@ mod tests {
             ("?", "odd"),
         ];
         assert_eq!(
-            said(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
+            parsed(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
             all(&wanted)
         );
-        assert_eq!(said(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), all(&[("name", "j")]));
-        assert!(matches!(said(&["--config-file=f"], &[], "a: [\n"), Err(Stop::Refused(_))));
+        assert_eq!(parsed(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), all(&[("name", "j")]));
+        assert!(matches!(parsed(&["--config-file=f"], &[], "a: [\n"), Err(Stop::Refused(_))));
     }
 }

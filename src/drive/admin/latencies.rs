@@ -14,14 +14,14 @@ pub const SPAN: usize = 10;
 pub const PAST: usize = 180;
 
 /// One kind of operation, over all lanes.
-pub struct Course {
+pub struct LatencySource {
     /// Its door, or `batch`, and its name.
     pub of: (&'static str, &'static str),
     pub latencies: Vec<Published>,
 }
 
-struct Pace {
-    course: Course,
+struct LatencyTracker {
+    source: LatencySource,
     seen: u64,
     /// `None`: nothing has been recorded yet.
     before: Option<Histogram<u64>>,
@@ -31,16 +31,16 @@ struct Pace {
 }
 
 #[derive(Default)]
-pub struct Paces {
-    doors: Vec<Pace>,
+pub struct LatencyTrackers {
+    doors: Vec<LatencyTracker>,
     /// The waits of batches.
-    stages: Vec<Pace>,
+    stages: Vec<LatencyTracker>,
     past: VecDeque<u64>,
 }
 
-impl Pace {
-    fn new(course: Course) -> Pace {
-        Pace { course, seen: 0, before: None, lately: VecDeque::new(), hour: Hour::default() }
+impl LatencyTracker {
+    fn new(source: LatencySource) -> LatencyTracker {
+        LatencyTracker { source, seen: 0, before: None, lately: VecDeque::new(), hour: Hour::default() }
     }
 
     /// Returns the number of operations since the last call.
@@ -54,12 +54,12 @@ impl Pace {
         if self.lately.len() == SPAN {
             self.lately.pop_front();
         }
-        let count = self.course.latencies.iter().map(Published::count).sum::<u64>();
+        let count = self.source.latencies.iter().map(Published::count).sum::<u64>();
         if count == self.seen {
             self.lately.push_back(Vec::new());
             return 0;
         }
-        let mut all = self.course.latencies.iter().map(Published::read);
+        let mut all = self.source.latencies.iter().map(Published::read);
         let mut now = all.next().expect("a count comes from some lane");
         all.for_each(|other| now.add(other).expect("the same bounds"));
         let mut fresh = now.clone();
@@ -81,15 +81,15 @@ impl Pace {
             kept.1 += if same { next.1 } else { 0 };
             same
         });
-        let (of, op) = self.course.of;
+        let (of, op) = self.source.of;
         (!all.is_empty()).then(|| json!({ "of": of, "op": op, "took": all }))
     }
 }
 
-impl Paces {
-    pub fn new(doors: Vec<Course>, stages: Vec<Course>) -> Paces {
-        let paces = |all: Vec<Course>| all.into_iter().map(Pace::new).collect();
-        Paces { doors: paces(doors), stages: paces(stages), past: VecDeque::new() }
+impl LatencyTrackers {
+    pub fn new(doors: Vec<LatencySource>, stages: Vec<LatencySource>) -> LatencyTrackers {
+        let trackers = |all: Vec<LatencySource>| all.into_iter().map(LatencyTracker::new).collect();
+        LatencyTrackers { doors: trackers(doors), stages: trackers(stages), past: VecDeque::new() }
     }
 
     /// Must be called once a second.
@@ -104,13 +104,13 @@ impl Paces {
     /// The last hour of one kind of operation.
     pub fn hour(&self, of: &str, op: &str) -> Value {
         let mut all = self.doors.iter().chain(&self.stages);
-        all.find(|pace| pace.course.of == (of, op)).map_or(Value::Null, |pace| pace.hour.shown())
+        all.find(|tracker| tracker.source.of == (of, op)).map_or(Value::Null, |tracker| tracker.hour.shown())
     }
 
     pub fn shown(&self) -> Value {
-        let shown = |all: &[Pace]| all.iter().filter_map(Pace::shown).collect::<Vec<_>>();
+        let shown = |all: &[LatencyTracker]| all.iter().filter_map(LatencyTracker::shown).collect::<Vec<_>>();
         let kinds: Vec<_> =
-            self.doors.iter().filter(|pace| pace.seen > 0).map(|pace| pace.course.of).collect();
+            self.doors.iter().filter(|tracker| tracker.seen > 0).map(|tracker| tracker.source.of).collect();
         json!({
             "kinds": kinds,
             "seconds": self.past.len().min(SPAN),
@@ -143,14 +143,15 @@ mod tests {
     fn only_the_last_seconds_are_shown() {
         let mut lanes = [Latency::default(), Latency::default()];
         let latencies = lanes.iter().map(Latency::published).collect();
-        let mut paces = Paces::new(vec![Course { of: ("toy", "write"), latencies }], Vec::new());
+        let mut trackers =
+            LatencyTrackers::new(vec![LatencySource { of: ("toy", "write"), latencies }], Vec::new());
         let mut second = |millis: &[u64], now: u64| {
             for (lane, ms) in lanes.iter_mut().zip(millis) {
                 lane.record_n(Nanos::from_millis(*ms), 10);
                 lane.publish(Nanos::from_millis(now * 1000));
             }
-            paces.look(now);
-            let shown = paces.shown();
+            trackers.look(now);
+            let shown = trackers.shown();
             let took = gathered(shown["doors"].as_array().unwrap().iter().map(|one| &one["took"]));
             (took.len(), took.max() / 1_000_000, shown["past"].as_array().unwrap().last().unwrap().as_u64())
         };

@@ -25,29 +25,29 @@ const BUSY_MAX: usize = 64;
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Guests {
+pub struct Admission {
     came: Cell<u64>,
     /// In the order of their arrival.
-    waiting: RefCell<BTreeMap<u64, Rc<Seat>>>,
+    waiting: RefCell<BTreeMap<u64, Rc<Waiter>>>,
     busy: Cell<usize>,
 }
 
 #[derive(Default)]
-struct Seat {
+struct Waiter {
     lost: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
-impl Guests {
+impl Admission {
     /// Runs `work` until it is done, its time is over, or newer connections need its place.
     pub async fn wait<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let number = self.came.get();
         self.came.set(number + 1);
-        let seat = Rc::new(Seat::default());
+        let waiter = Rc::new(Waiter::default());
         let first = {
             let mut waiting = self.waiting.borrow_mut();
             let first = if waiting.len() >= WAITING_MAX { waiting.pop_first() } else { None };
-            waiting.insert(number, seat.clone());
+            waiting.insert(number, waiter.clone());
             first
         };
         if let Some((_, first)) = first {
@@ -55,8 +55,8 @@ impl Guests {
             first.waker.take().into_iter().for_each(Waker::wake);
         }
         let put_out = poll_fn(|cx| {
-            seat.waker.replace(Some(cx.waker().clone()));
-            if seat.lost.get() {
+            waiter.waker.replace(Some(cx.waker().clone()));
+            if waiter.lost.get() {
                 Poll::Ready(Err(ErrorKind::ConnectionAborted.into()))
             } else {
                 Poll::Pending
@@ -68,17 +68,17 @@ impl Guests {
     }
 
     /// Takes a place for a long request. `None`: all are taken.
-    pub fn enter(&self) -> Option<Place<'_>> {
+    pub fn enter(&self) -> Option<Permit<'_>> {
         (self.busy.get() < BUSY_MAX).then(|| {
             self.busy.set(self.busy.get() + 1);
-            Place(self)
+            Permit(self)
         })
     }
 }
 
-pub struct Place<'a>(&'a Guests);
+pub struct Permit<'a>(&'a Admission);
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.0.busy.set(self.0.busy.get() - 1);
     }

@@ -13,7 +13,7 @@ use crate::threads;
 const LOOK: Duration = Duration::from_secs(1);
 
 /// A set of files that are read again when they have changed.
-pub struct Again {
+pub struct Reloader {
     files: Vec<PathBuf>,
     /// Reads the files and applies their content, or returns why not.
     read: Box<dyn FnMut() -> Result<(), String> + Send>,
@@ -40,11 +40,11 @@ impl Refused {
     }
 }
 
-impl Again {
+impl Reloader {
     /// The files have just been read.
-    pub fn new(files: Vec<PathBuf>, read: impl FnMut() -> Result<(), String> + Send + 'static) -> Again {
+    pub fn new(files: Vec<PathBuf>, read: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
         let stamps: Vec<Stamp> = files.iter().map(stamp).collect();
-        Again { files, read: Box::new(read), seen: stamps.clone(), in_force: stamps, refused: None }
+        Reloader { files, read: Box::new(read), seen: stamps.clone(), in_force: stamps, refused: None }
     }
 
     fn look(&mut self, asked: bool) {
@@ -67,7 +67,7 @@ impl Again {
 }
 
 /// Starts the thread that checks the files. It runs until the process ends.
-pub fn watch(mut all: Vec<Again>) -> io::Result<Refused> {
+pub fn watch(mut all: Vec<Reloader>) -> io::Result<Refused> {
     let refused = Refused::default();
     let told = refused.clone();
     std::thread::Builder::new().name("files".into()).spawn(move || {
@@ -97,7 +97,7 @@ mod tests {
         let kept = Arc::new(Mutex::new("first".to_owned()));
         let (own, into) = (file.clone(), kept.clone());
         let mut again =
-            Again::new(vec![file.clone()], move || match std::fs::read_to_string(&own).unwrap() {
+            Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&own).unwrap() {
                 text if text == "bad" => Err("it is bad".into()),
                 text => {
                     *into.lock().unwrap() = text;

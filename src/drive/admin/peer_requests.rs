@@ -9,7 +9,7 @@ use quorate_pipeline::peer::{self, Asked};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::porch::Porch;
+use super::server::Server;
 use crate::bell::Doorbell;
 
 /// The most questions at once. Each node with an open dashboard asks one per second.
@@ -42,14 +42,14 @@ impl Desk {
 }
 
 /// Runs until the process ends.
-pub async fn serve(desk: Desk, porch: Rc<Porch>) {
+pub async fn serve(desk: Desk, server: Rc<Server>) {
     let Desk { bell, mut asked, said } = desk;
     let said = Rc::new(std::cell::RefCell::new(said));
     loop {
         while let Some((conn, question)) = asked.take() {
-            let (porch, said) = (porch.clone(), said.clone());
+            let (server, said) = (server.clone(), said.clone());
             spawn_local(async move {
-                let answer = porch.told_to_nodes(&question).await;
+                let answer = server.answer_peer(&question).await;
                 let mut said = said.borrow_mut();
                 if said.room() > 0 {
                     said.send((conn, answer.to_string().into_bytes()));

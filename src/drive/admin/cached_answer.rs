@@ -8,40 +8,40 @@ use tokio::time;
 
 use crate::clock;
 
-pub struct Glance<T> {
+pub struct CachedAnswer<T> {
     /// How long an answer stays valid.
     span: Nanos,
-    told: RefCell<Option<(Nanos, T)>>,
-    asking: Cell<bool>,
+    cached: RefCell<Option<(Nanos, T)>>,
+    pending: Cell<bool>,
 }
 
 /// A caller that stops waiting leaves the question to the next one.
-struct Asking<'a>(&'a Cell<bool>);
+struct Pending<'a>(&'a Cell<bool>);
 
-impl Drop for Asking<'_> {
+impl Drop for Pending<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }
 }
 
-impl<T: Clone> Glance<T> {
-    pub fn new(span: Nanos) -> Glance<T> {
-        Glance { span, told: RefCell::default(), asking: Cell::default() }
+impl<T: Clone> CachedAnswer<T> {
+    pub fn new(span: Nanos) -> CachedAnswer<T> {
+        CachedAnswer { span, cached: RefCell::default(), pending: Cell::default() }
     }
 
     /// Returns the cached answer, or calls `ask`. Only one of the waiting callers does so.
     pub async fn take(&self, ask: impl AsyncFn() -> T) -> T {
         loop {
-            if let Some((at, said)) = &*self.told.borrow()
+            if let Some((at, answer)) = &*self.cached.borrow()
                 && clock::now().since(*at) < self.span
             {
-                return said.clone();
+                return answer.clone();
             }
-            if !self.asking.replace(true) {
-                let _asking = Asking(&self.asking);
-                let said = ask().await;
-                self.told.replace(Some((clock::now(), said.clone())));
-                return said;
+            if !self.pending.replace(true) {
+                let _pending = Pending(&self.pending);
+                let answer = ask().await;
+                self.cached.replace(Some((clock::now(), answer.clone())));
+                return answer;
             }
             time::sleep(Duration::from_millis(1)).await;
         }

@@ -19,11 +19,11 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 use tokio::time;
 
+use super::admission::{Admission, in_time};
 use super::answer::{self, Reply, Request};
+use super::cached_answer::CachedAnswer;
 use super::calls::{self, Route};
-use super::glance::Glance;
-use super::guests::{Guests, in_time};
-use super::{House, Stream, board, browsers, callers, desk};
+use super::{Backend, Stream, board, browsers, callers, peer_requests};
 use crate::clock;
 
 /// The longest head, and the longest body, of a request.
@@ -39,17 +39,17 @@ const CLUSTER: Nanos = Nanos(900_000_000);
 const LEARNING: Nanos = Nanos(3_000_000_000);
 const LOOK: Duration = Duration::from_millis(20);
 
-pub struct Porch {
-    house: House,
-    guests: Guests,
+pub struct Server {
+    backend: Backend,
+    admission: Admission,
     audit: RefCell<Audit>,
     /// Shared by all open dashboards.
-    cluster: Glance<Result<Value, String>>,
+    cluster: CachedAnswer<Result<Value, String>>,
     /// This node knows whether its data has users: see `learn_guard`.
     has_learned: Cell<bool>,
 }
 
-struct Guest {
+struct Client {
     from: SocketAddr,
     by: Option<Arc<Identity>>,
 }
@@ -58,18 +58,18 @@ enum Next {
     /// The request was answered, and another may follow.
     Again,
     End,
-    Errand(Errand),
+    Job(Job),
 }
 
 /// A request whose client has the right to it, and which may take long.
-struct Errand {
+struct Job {
     route: Route,
     right: Right,
     what: String,
     keep: bool,
 }
 
-impl Guest {
+impl Client {
     fn act<'a>(&'a self, what: &'a str) -> Act<'a> {
         let named = self.by.as_ref().filter(|by| !by.subject.is_empty());
         let who = named.map_or(ANYBODY, |by| &by.subject);
@@ -77,41 +77,47 @@ impl Guest {
     }
 }
 
-impl Porch {
-    pub fn new(house: House) -> Porch {
-        let (guests, audit) = Default::default();
-        Porch { house, guests, audit, cluster: Glance::new(CLUSTER), has_learned: Cell::new(false) }
+impl Server {
+    pub fn new(backend: Backend) -> Server {
+        let (admission, audit) = Default::default();
+        Server {
+            backend,
+            admission,
+            audit,
+            cluster: CachedAnswer::new(CLUSTER),
+            has_learned: Cell::new(false),
+        }
     }
 
     /// Records latencies once a second, and answers other nodes, until the process ends.
-    pub async fn keep_house(self: Rc<Porch>) {
-        if let Some(desk) = self.house.desk.take() {
-            spawn_local(desk::serve(desk, self.clone()));
+    pub async fn run_background(self: Rc<Server>) {
+        if let Some(desk) = self.backend.desk.take() {
+            spawn_local(peer_requests::serve(desk, self.clone()));
         }
         let mut seconds = time::interval(Duration::from_secs(1));
         loop {
             seconds.tick().await;
-            self.house.paces.borrow_mut().look(clock::wall_ms() / 1000);
+            self.backend.trackers.borrow_mut().look(clock::wall_ms() / 1000);
         }
     }
 
     /// Answers a question of another node's admin door.
-    pub async fn told_to_nodes(&self, asked: &Asked) -> Value {
+    pub async fn answer_peer(&self, asked: &Asked) -> Value {
         let page = &asked.page[..];
         let is_open = !page.starts_with("order ") && !page.starts_with("connections ");
-        if !is_open && asked.by.is_none() && !self.house.knows_nodes().await {
+        if !is_open && asked.by.is_none() && !self.backend.knows_nodes().await {
             return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin door" });
         }
         let said = match page.split(' ').collect::<Vec<_>>()[..] {
-            ["node"] => self.house.itself().await,
-            ["trace", of] => self.house.own_traces(of).await,
-            ["hour", of, op] => Ok(json!({ "hour": self.house.paces.borrow().hour(of, op) })),
+            ["node"] => self.backend.itself().await,
+            ["trace", of] => self.backend.own_traces(of).await,
+            ["hour", of, op] => Ok(json!({ "hour": self.backend.trackers.borrow().hour(of, op) })),
             ["connections", by] => match callers::cost(by) {
-                Some(by) => Ok(self.house.callers(by).await),
+                Some(by) => Ok(self.backend.callers(by).await),
                 None => Err("connections can be sorted by requests, watches or unread bytes".into()),
             },
             ["order", method, target] => {
-                let said = self.house.carry_out(method, target).await;
+                let said = self.backend.carry_out(method, target).await;
                 log_order(asked, &format!("{method} {target}"), &said);
                 Ok(said)
             }
@@ -121,13 +127,13 @@ impl Porch {
     }
 
     async fn cluster(&self) -> Result<Value, String> {
-        self.cluster.take(async || self.house.cluster().await).await
+        self.cluster.take(async || self.backend.cluster().await).await
     }
 
     /// Other members' admin doors, where a dashboard continues if this node fails. Empty for a client without the right to see
     /// them.
-    async fn other_doors(&self, guest: &Guest) -> Vec<String> {
-        if !self.may(guest, Right::See) {
+    async fn other_doors(&self, client: &Client) -> Vec<String> {
+        if !self.may(client, Right::See) {
             return Vec::new();
         }
         let cluster = self.cluster().await.unwrap_or_default();
@@ -137,20 +143,20 @@ impl Porch {
     }
 
     pub fn tells(&self) -> bool {
-        self.house.tells
+        self.backend.tells
     }
 
     pub fn ends(&self) -> bool {
-        self.house.ends
+        self.backend.ends
     }
 
     pub async fn is_removed(&self) -> bool {
-        self.house.questions.glance().await.is_ok_and(|status| status.removed)
+        self.backend.questions.cached_status().await.is_ok_and(|status| status.removed)
     }
 
     /// The same answer as that of `/readyz`.
     pub async fn is_ready(&self) -> bool {
-        answer::readyz(self.house.questions.glance().await).code == 200
+        answer::readyz(self.backend.questions.cached_status().await).code == 200
     }
 
     /// Logs how many refusals had no line of their own.
@@ -159,28 +165,28 @@ impl Porch {
     }
 
     pub async fn receive(&self, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let keys = self.house.tls.as_ref().map(|tls| tls.now());
+        let keys = self.backend.tls.as_ref().map(|tls| tls.now());
         let config = keys.as_ref().and_then(|keys| keys.admin.as_ref());
-        let accepted = self.guests.wait(Stream::accept(stream, config)).await;
+        let accepted = self.admission.wait(Stream::accept(stream, config)).await;
         let mut stream = accepted.inspect_err(|why| {
             if why.kind() == ErrorKind::InvalidData {
-                let line = || Guest { from, by: None }.act("TLS handshake").refused(&why.to_string());
+                let line = || Client { from, by: None }.act("TLS handshake").refused(&why.to_string());
                 self.audit.borrow_mut().refuse(clock::now(), ("TLS", b""), from, line);
             }
         })?;
-        let guest = Guest { from, by: stream.by() };
+        let client = Client { from, by: stream.by() };
         let mut input = Vec::new();
         loop {
-            let errand = match self.guests.wait(self.greet(&mut stream, &mut input, &guest)).await? {
+            let job = match self.admission.wait(self.greet(&mut stream, &mut input, &client)).await? {
                 Next::Again => continue,
                 Next::End => return Ok(()),
-                Next::Errand(errand) => errand,
+                Next::Job(job) => job,
             };
-            let keep = errand.keep;
-            let place = self.guests.enter();
+            let keep = job.keep;
+            let place = self.admission.enter();
             let reply = match &place {
                 None => Reply::error(503, "too many requests are pending; try again"),
-                Some(_) => match self.run(errand, &mut stream, &guest).await? {
+                Some(_) => match self.run(job, &mut stream, &client).await? {
                     Some(reply) => reply,
                     None => return Ok(()),
                 },
@@ -193,7 +199,7 @@ impl Porch {
     }
 
     /// Takes one request. Answers it if it needs no right, or if its client lacks the right.
-    async fn greet(&self, stream: &mut Stream, input: &mut Vec<u8>, guest: &Guest) -> io::Result<Next> {
+    async fn greet(&self, stream: &mut Stream, input: &mut Vec<u8>, client: &Client) -> io::Result<Next> {
         let request = loop {
             match answer::parse(input, REQUEST_MAX) {
                 Ok(Some((request, len))) => {
@@ -213,15 +219,15 @@ impl Porch {
             self.learn_guard(request).await;
         }
         let keep = request.as_ref().is_ok_and(|request| request.keep);
-        let reply = match request.and_then(|request| self.admit(&request, guest)) {
+        let reply = match request.and_then(|request| self.admit(&request, client)) {
             Ok((route, Some(right), what)) => {
-                return Ok(Next::Errand(Errand { route, right, what, keep }));
+                return Ok(Next::Job(Job { route, right, what, keep }));
             }
             Ok((Route::Readyz, ..)) => {
-                let reply = answer::readyz(self.house.questions.glance().await);
-                if self.may(guest, Right::See) { reply } else { answer::bare(&reply) }
+                let reply = answer::readyz(self.backend.questions.cached_status().await);
+                if self.may(client, Right::See) { reply } else { answer::bare(&reply) }
             }
-            Ok((Route::File(path), ..)) => board::show(&path, &self.other_doors(guest).await),
+            Ok((Route::File(path), ..)) => board::show(&path, &self.other_doors(client).await),
             Ok(_) => Reply::text(200, "ok\n"),
             Err(reply) => reply,
         };
@@ -234,31 +240,31 @@ impl Porch {
     }
 
     fn pages_write(&self) -> bool {
-        self.house.rights.let_pages_write(self.house.writes)
+        self.backend.rights.let_pages_write(self.backend.writes)
     }
 
     /// Without configured rights all callers may do everything, except read data that has users of its own. Returns how that
     /// data knows its users.
     fn guard(&self, right: Right) -> Option<&'static str> {
-        let is_concerned = right == Right::ReadAll && self.house.rights.are_open();
-        self.house.doors.guard().filter(|_| is_concerned && !planted::is(Bug::OpenAdminData))
+        let is_concerned = right == Right::ReadAll && self.backend.rights.are_open();
+        self.backend.doors.guard().filter(|_| is_concerned && !planted::is(Bug::OpenAdminData))
     }
 
-    fn may(&self, guest: &Guest, right: Right) -> bool {
-        self.house.rights.allow(guest.by.as_deref(), right) && self.guard(right).is_none()
+    fn may(&self, client: &Client, right: Right) -> bool {
+        self.backend.rights.allow(client.by.as_deref(), right) && self.guard(right).is_none()
     }
 
     /// A node that has just started may not know yet that its data has users, so this waits until it has caught up. After a while
     /// without a leader it uses its present state.
     async fn learn_guard(&self, request: &Request) {
         let reads_all =
-            calls::find(request, &self.house.doors).is_ok_and(|call| call.right == Some(Right::ReadAll));
-        if !reads_all || !self.house.rights.are_open() {
+            calls::find(request, &self.backend.doors).is_ok_and(|call| call.right == Some(Right::ReadAll));
+        if !reads_all || !self.backend.rights.are_open() {
             return;
         }
         let begin = clock::now();
         while !self.has_learned.get() && clock::now().since(begin) < LEARNING {
-            let status = self.house.questions.glance().await;
+            let status = self.backend.questions.cached_status().await;
             let is_current =
                 |status: Status| status.serving && status.applied >= status.decided.max(status.commit);
             self.has_learned.set(status.is_ok_and(is_current));
@@ -268,30 +274,30 @@ impl Porch {
     }
 
     /// Returns the request, the right that it uses, and its text for the log; or the refusal.
-    fn admit(&self, request: &Request, guest: &Guest) -> Result<(Route, Option<Right>, String), Reply> {
-        let call = calls::find(request, &self.house.doors)?;
+    fn admit(&self, request: &Request, client: &Client) -> Result<(Route, Option<Right>, String), Reply> {
+        let call = calls::find(request, &self.backend.doors)?;
         let query = if request.query.is_empty() { "" } else { "?" };
         let what = format!("{} {}{query}{}", request.method, request.path, request.query);
-        let by = guest.by.as_deref();
+        let by = client.by.as_deref();
         if let Some(right) = call.right
             && let Some(why) =
-                browsers::refuse(request, right, guest.from, self.house.tls.is_some(), self.pages_write())
+                browsers::refuse(request, right, client.from, self.backend.tls.is_some(), self.pages_write())
         {
-            let line = || guest.act(&what).refused(&why);
-            self.audit.borrow_mut().refuse(clock::now(), ("browser", b""), guest.from, line);
+            let line = || client.act(&what).refused(&why);
+            self.audit.borrow_mut().refuse(clock::now(), ("browser", b""), client.from, line);
             return Err(Reply::error(403, why));
         }
         if let Some(right) = call.right
-            && !self.may(guest, right)
+            && !self.may(client, right)
         {
             let subject = by.map_or(&b""[..], |by| by.subject.as_bytes());
-            let line = || guest.act(&what).refused(&format!("lacks {}", right.key()));
-            self.audit.borrow_mut().refuse(clock::now(), (call.name, subject), guest.from, line);
+            let line = || client.act(&what).refused(&format!("lacks {}", right.key()));
+            self.audit.borrow_mut().refuse(clock::now(), (call.name, subject), client.from, line);
             return Err(Reply::error(
                 403,
                 match self.guard(right) {
-                    Some(guard) if self.house.rights.allow(by, right) => rights::lacks_name(by, guard),
-                    _ => rights::lacks(by, right, self.house.tls.is_some()),
+                    Some(guard) if self.backend.rights.allow(by, right) => rights::lacks_name(by, guard),
+                    _ => rights::lacks(by, right, self.backend.tls.is_some()),
                 },
             ));
         }
@@ -300,14 +306,14 @@ impl Porch {
     }
 
     /// `None`: the response was a file, which was sent in pieces, and the connection ends.
-    async fn run(&self, errand: Errand, stream: &mut Stream, guest: &Guest) -> io::Result<Option<Reply>> {
-        let House { questions, sources, .. } = &self.house;
-        let act = guest.act(&errand.what);
-        let reply = match errand.route {
+    async fn run(&self, job: Job, stream: &mut Stream, client: &Client) -> io::Result<Option<Reply>> {
+        let Backend { questions, sources, .. } = &self.backend;
+        let act = client.act(&job.what);
+        let reply = match job.route {
             Route::Healthz | Route::Readyz | Route::File(_) => unreachable!("answered at once"),
             Route::Cluster => match self.cluster().await {
                 Ok(mut cluster) => {
-                    let may = |right| self.may(guest, right);
+                    let may = |right| self.may(client, right);
                     let writes = self.pages_write();
                     cluster["may"] = json!({
                         "operate": writes && may(Right::Operate),
@@ -323,27 +329,27 @@ impl Porch {
                 if let Ok(status) = questions.status().await {
                     answer::gauges(&mut text, &status);
                 }
-                if let Some(keys) = self.house.tls.as_ref().map(|tls| tls.now()) {
+                if let Some(keys) = self.backend.tls.as_ref().map(|tls| tls.now()) {
                     answer::ends(&mut text, &keys.shown);
                 }
                 sources.iter().for_each(|source| source(&mut text));
                 Reply::text(200, text.finish())
             }
-            Route::Status => answer::status(questions.status().await, &self.house.files()),
-            Route::Hour(of, op) => match self.house.hour(&of, &op).await {
+            Route::Status => answer::status(questions.status().await, &self.backend.files()),
+            Route::Hour(of, op) => match self.backend.hour(&of, &op).await {
                 Ok(hour) => Reply::json(200, hour),
                 Err(why) => Reply::error(503, why),
             },
-            Route::Traces(of) => match self.house.traces(&of).await {
+            Route::Traces(of) => match self.backend.traces(&of).await {
                 Ok(traces) => Reply::json(200, traces),
                 Err(why) => Reply::error(503, why),
             },
-            Route::Order(ask) => self.house.order(ask, &errand.what).await,
-            Route::Connections(by) => self.house.connections(by).await,
-            Route::End(ending) => self.house.end(&ending, &errand.what).await,
+            Route::Order(ask) => self.backend.order(ask, &job.what).await,
+            Route::Connections(by) => self.backend.connections(by).await,
+            Route::End(ending) => self.backend.end(&ending, &job.what).await,
             Route::Log => Reply::text(200, newest_lines()),
-            Route::Page(door, name) => self.house.page(door, &name).await,
-            Route::Data(name, query) => self.house.data(&name, &query).await,
+            Route::Page(door, name) => self.backend.page(door, &name).await,
+            Route::Data(name, query) => self.backend.data(&name, &query).await,
             Route::Download => match self.newest_snapshot().await {
                 Ok((file, length)) => {
                     let mut sent = 0;
@@ -355,7 +361,7 @@ impl Porch {
                 Err(reply) => reply,
             },
         };
-        if errand.right != Right::See {
+        if job.right != Right::See {
             act.log(result_of(reply.code.into()), &reply.why());
         }
         Ok(Some(reply))
@@ -363,7 +369,7 @@ impl Porch {
 
     /// Opens the file of the newest snapshot. It stays readable if it is removed meanwhile.
     async fn newest_snapshot(&self) -> Result<(std::fs::File, u64), Reply> {
-        let index = match self.house.questions.status().await {
+        let index = match self.backend.questions.status().await {
             Ok(status) if status.snapshot > Index(0) => status.snapshot,
             Ok(_) => {
                 return Err(Reply::error(
@@ -373,7 +379,7 @@ impl Porch {
             }
             Err(why) => return Err(Reply::error(503, why)),
         };
-        let dir = &self.house.dir;
+        let dir = &self.backend.dir;
         let file = File::Snapshot(index);
         let open = dir.open_file(file).or_else(|_| dir.open_file(File::Twin(index)));
         let open = open.and_then(|open| Ok((open.metadata()?.len(), open)));

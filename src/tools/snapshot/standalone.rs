@@ -10,13 +10,13 @@ use quorate_journal::snapshot::{BadSnapshot, Checked, Trailer, check};
 use quorate_realms::Machine;
 use quorate_state::snapshot::Loader;
 
-pub struct Lone {
+pub struct StandaloneFile {
     pub path: PathBuf,
     file: File,
     index: Index,
 }
 
-impl Media for Lone {
+impl Media for StandaloneFile {
     fn files(&mut self) -> Result<Vec<(ports::File, u64)>, DiskFault> {
         let length = self.file.metadata().map_err(|e| self.fault("look", 0, &e))?.len();
         Ok(vec![(ports::File::Snapshot(self.index), length)])
@@ -40,16 +40,16 @@ impl Media for Lone {
     }
 }
 
-impl Lone {
+impl StandaloneFile {
     fn fault(&self, operation: &'static str, offset: u64, why: &dyn std::fmt::Display) -> DiskFault {
         DiskFault { operation, file: ports::File::Snapshot(self.index), offset, reason: why.to_string() }
     }
 
     /// Creates an empty file for the snapshot at this index.
-    pub fn begin(path: &Path, index: Index) -> std::io::Result<Lone> {
+    pub fn begin(path: &Path, index: Index) -> std::io::Result<StandaloneFile> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        Ok(Lone { path: path.to_owned(), file, index })
+        Ok(StandaloneFile { path: path.to_owned(), file, index })
     }
 
     pub fn sync(&self) -> std::io::Result<()> {
@@ -68,7 +68,7 @@ impl Lone {
 }
 
 /// Opens a snapshot and reads only its last page, the trailer.
-fn look(path: &Path) -> Result<(Lone, Trailer), String> {
+fn look(path: &Path) -> Result<(StandaloneFile, Trailer), String> {
     let at = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     let file = File::open(path).map_err(|e| at(&e))?;
     let length = file.metadata().map_err(|e| at(&e))?.len();
@@ -76,7 +76,9 @@ fn look(path: &Path) -> Result<(Lone, Trailer), String> {
     let read = length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last, start));
     read.transpose().map_err(|e| at(&e))?;
     match Trailer::decode(&last) {
-        Ok(Some(trailer)) => Ok((Lone { path: path.to_owned(), file, index: trailer.index }, trailer)),
+        Ok(Some(trailer)) => {
+            Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer))
+        }
         Ok(None) => Err(at(
             &"not a complete snapshot: it has no trailer; it was cut short, or is another kind of file",
         )),
@@ -88,15 +90,15 @@ fn look(path: &Path) -> Result<(Lone, Trailer), String> {
 
 /// Checks a snapshot against its own seal.
 pub fn verify(path: &Path) -> Result<Trailer, String> {
-    let (mut lone, trailer) = look(path)?;
-    Ok(lone.check(&trailer, |_| {})?.trailer)
+    let (mut standalone, trailer) = look(path)?;
+    Ok(standalone.check(&trailer, |_| {})?.trailer)
 }
 
 /// Checks a snapshot, and loads it as a node would.
-pub fn load(path: &Path) -> Result<(Lone, Checked, Machine), String> {
-    let (mut lone, trailer) = look(path)?;
+pub fn load(path: &Path) -> Result<(StandaloneFile, Checked, Machine), String> {
+    let (mut standalone, trailer) = look(path)?;
     let (mut loader, mut bad) = (Loader::new(trailer.index), None);
-    let checked = lone.check(&trailer, |bytes| {
+    let checked = standalone.check(&trailer, |bytes| {
         if bad.is_none() {
             bad = loader.feed(bytes).err();
         }
@@ -107,5 +109,5 @@ pub fn load(path: &Path) -> Result<(Lone, Checked, Machine), String> {
     }
     let mut machine = Machine::new();
     machine.install(loader.finish().map_err(|e| at(&e))?).map_err(|e| at(&e))?;
-    Ok((lone, checked, machine))
+    Ok((standalone, checked, machine))
 }
