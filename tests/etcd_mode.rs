@@ -223,7 +223,7 @@ fn member(dir: &Path, name: &str, cluster: &[(&str, SocketAddr, SocketAddr)], mo
     flags
 }
 
-/// Goal: founders find each other by host names, a new member finds its place, and no node can take the place of a member.
+/// Goal: founders find each other by host names, an added member joins, and a node with a new disk cannot pose as a member.
 #[test]
 fn members_found_a_cluster_and_others_join_it() {
     let scratch = scratch();

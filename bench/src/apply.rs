@@ -52,7 +52,7 @@ pub fn run(args: Args) -> Result<(), String> {
     Ok(())
 }
 
-/// The state machine with what the apply stage does around it.
+/// The state machine, driven as the apply stage drives it.
 struct Stage<'a> {
     args: &'a Args,
     machine: Machine,
@@ -130,7 +130,7 @@ impl Stage<'_> {
             if self.args.foresee && rest.len() <= foreseen {
                 foreseen = rest.len() - self.machine.foresee(rest);
             }
-            // Copies are counted as often as in the server, and only while there can be any.
+            // Counts page copies as often as the server does, and only while a snapshot is being written.
             if self.saving.is_some() && done.is_multiple_of(KEYS_AHEAD) {
                 copied = (self.machine.copied() - before) as usize;
             }

@@ -1,4 +1,4 @@
-//! *core*: commands through order, store, peer and apply on three nodes. They are made in place of the edge, so the cost
+//! *core*: sends commands through order, store, peer and apply on three nodes. A generator replaces the edge stage, so the cost
 //! of doors and clients is not included.
 
 use std::net::{SocketAddr, TcpListener};

@@ -33,7 +33,7 @@ pub fn run(args: Args) -> Result<(), String> {
     Ok(())
 }
 
-/// A key of 32 bytes: half of them are the same in all keys, as in real names, then a number spread over the space.
+/// A 32-byte key: a common 16-byte prefix, as in real names, followed by a hash of `n`.
 fn key(n: u64) -> [u8; 32] {
     let spread = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = *b"/bench/records/-0000000000000000";

@@ -41,7 +41,7 @@ impl Clock {
     }
 }
 
-/// Part of the names of keys, different in each run: sessions of an earlier run may still hold their keys. Microseconds.
+/// A time in microseconds that makes key names unique to this run. Sessions of an earlier run may still hold their keys.
 pub fn run_number() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_micros() as u64)
 }

@@ -1,4 +1,4 @@
-//! Types that all modules use: protocols, the consistency of reads, faults of servers, workloads with steps of their own.
+//! Types that all modules use: protocols, read consistency, server faults and scripted workloads.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -214,7 +214,7 @@ impl Job {
     }
 }
 
-/// What operations do that are not reads.
+/// The kind of write that a workload makes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Writes {

@@ -115,7 +115,7 @@ fn measurements_are_kept_when_the_server_dies() {
 
 #[test]
 fn a_failed_history_check_is_reported_with_the_figures() {
-    // A null server answers every read with the same value, whatever was written.
+    // A null server ignores writes and answers every read with the same value.
     let null = Null::start("zk");
     let output = run("zk", &null.1, "--secs 1 --check --reads 50");
     expect(&output, 1, &[]);

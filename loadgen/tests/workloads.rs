@@ -31,7 +31,7 @@ use Door::{Etcd, Native, NullConsul, Zk};
 
 /// A condition that a result must meet.
 enum Holds {
-    /// Each of these lanes has so many percent of all their samples.
+    /// Each lane has the given percentage of the samples of all listed lanes.
     Shares(&'static [(&'static str, f64)]),
     /// A figure lies in this range, ends included.
     Within(&'static str, f64, f64),
@@ -43,7 +43,7 @@ struct Case {
     name: &'static str,
     door: Door,
     flags: &'static str,
-    /// Requests outstanding at once: the end of the window cuts off so many, of any kind.
+    /// The number of concurrent requests. The end of the window may cut off this many of any kind.
     under_way: f64,
     holds: &'static [Holds],
     /// Servers are killed: the case runs alone, may lose outstanding requests, and dead nodes are restarted after it.

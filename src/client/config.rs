@@ -19,7 +19,7 @@ pub struct Config {
     pub session: Option<Session>,
     /// For doors with TLS; `None`: without TLS.
     pub tls: Option<Tls>,
-    /// The most unanswered requests. At this limit, starting another one waits.
+    /// The maximum number of pending requests. Further requests wait.
     pub outstanding: usize,
 }
 
@@ -37,7 +37,7 @@ impl Tls {
 /// The wanted properties of the exactly-once session. The server may grant less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// The most unanswered writes.
+    /// The maximum number of pending writes.
     pub window: u16,
     /// How long the session survives without a connection.
     pub ttl: Duration,

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::start::StartError;
 use crate::{Dir, Files, keep_out, room};
 
-/// `chunks` are the data of a snapshot at index 1, the first of the cluster.
+/// `chunks` hold the cluster's first snapshot, at index 1.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
     let mut media = Files::new(Arc::new(Dir::open(&config.data)?));
     let (cluster, me, members, boot) = founding(config, false);

@@ -4,7 +4,7 @@ use quorate_base::Nanos;
 
 use crate::Counter;
 
-/// Counts durations up to each bound and above the previous one. One thread records, any thread may read.
+/// A histogram of durations with inclusive upper bounds. One thread records, and any thread may read.
 #[derive(Debug)]
 pub struct Buckets {
     bounds: &'static [Nanos],

@@ -290,8 +290,7 @@ pub fn names(rng: &mut Rng) -> bool {
 /// A file written by `consul snapshot save`.
 const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
-/// The import accepts an archive or returns an error, whatever it contains. Mostly the contents are damaged, but packed
-/// correctly.
+/// The import must accept any archive or return an error. Most rounds damage the contents but pack them correctly.
 pub fn snapshot(rng: &mut Rng) -> bool {
     static UNPACKED: OnceLock<Vec<u8>> = OnceLock::new();
     let unpacked = UNPACKED.get_or_init(|| {

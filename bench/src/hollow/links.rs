@@ -99,13 +99,13 @@ impl Links {
 pub enum Say {
     /// To the leader: the number of the node that has connected.
     Hello = 1,
-    /// To the leader: so many commands of the sender's clients.
+    /// To the leader: commands from the sender's clients. The number is their count.
     Forward = 2,
     /// To the leader: everything up to this index is on the sender's disk.
     Durable = 3,
     /// To the leader: the sender has received reads. The leader answers with the same number; the two are a quorum.
     Ask = 4,
-    /// From the leader: it has received reads. A follower answers with the same.
+    /// From the leader: it has received reads. A follower echoes this frame.
     Probe = 5,
     /// From the leader: the answer to `Ask`.
     Read = 6,

@@ -3,7 +3,7 @@
 //! and two copies on disk are a quorum. Only the heads of frames are parsed, only the log is kept, and the server's
 //! agreement is not used. The difference between this and the server is the cost of everything else.
 //!
-//! It speaks the native framing to `loadgen` and answers every read with one made-up record.
+//! The nodes use the native framing and answer every read with one constant record.
 
 mod links;
 mod log;

@@ -179,7 +179,7 @@ impl Node {
         }
     }
 
-    /// Makes one piece of all that the intake has received since the last piece.
+    /// Ends the current piece of the intake, which holds all commands since the previous piece.
     fn close_piece(&mut self) {
         let before: usize = self.pieces.iter().map(|piece| piece.0).sum();
         if self.intake.len() > before {

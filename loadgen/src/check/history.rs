@@ -38,7 +38,7 @@ pub struct Line {
     /// When the client learned the outcome, or gave up.
     pub end_ns: u64,
     pub outcome: Outcome,
-    /// 0: the protocol does not say.
+    /// 0 if the protocol reports no revision.
     #[serde(default)]
     pub revision: u64,
 }

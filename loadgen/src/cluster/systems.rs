@@ -29,7 +29,7 @@ pub enum System {
     Consul,
 }
 
-/// Where programs and data lie.
+/// The locations of programs and data.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Where {
     /// Folder for the data of started clusters; the data is removed when they stop

@@ -57,7 +57,7 @@ impl FromStr for Objective {
 struct Rung {
     rate: f64,
     json: Value,
-    /// Why it does not keep the objective; empty: it does.
+    /// The reasons why this rate misses the objective. Empty if it meets the objective.
     misses: Vec<String>,
     invalid: bool,
 }
@@ -194,7 +194,7 @@ fn report(
         steps.push(json!({ "rate": rung.rate, "kept": rung.misses.is_empty(), "misses": rung.misses,
             "result": rung.json }));
     }
-    // A step that the client spoilt counts only if the answer depends on it.
+    // A step that the client invalidated matters only if the result depends on it.
     let invalid = rungs.iter().any(|rung| rung.invalid && rung.rate <= kept.max(most * SHARES[0]));
     let found = if kept > 0.0 { output::round(kept) } else { Value::Null };
     let _ = match kept > 0.0 {

@@ -41,7 +41,7 @@ impl Beside {
         self.began + nth * EVERY
     }
 
-    /// Sends what is due; returns when the next one is.
+    /// Sends the writes that are due. Returns when the next write is due.
     pub fn send<T: Talk>(&mut self, crowd: &mut Crowd<T>, now: u64) -> u64 {
         while self.due(self.sent) <= now {
             crowd.ask(self.member, Ask::Put(&self.key), FIRST + self.sent as u32);

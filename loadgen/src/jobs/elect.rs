@@ -1,5 +1,5 @@
-//! Candidates for one post. Its holder resigns, or dies and its session has to expire: measures the time until there is
-//! another holder and all candidates know.
+//! Leader election among clients. The holder of the post resigns, or dies so that its session must expire. Measures the time
+//! until all candidates know the new holder.
 
 use std::collections::HashSet;
 
@@ -55,8 +55,8 @@ impl Post {
         Ok(())
     }
 
-    /// Waits until one of these holds the post, and all others know and watch. Returns the holder, and when the last one
-    /// knew.
+    /// Waits until one candidate holds the post and all others watch it. Returns the holder, and the time at which the last
+    /// candidate learned of it.
     fn settle<T: Talk>(&mut self, party: &mut Party<'_, T>, all: &[usize]) -> Result<(usize, u64), Trouble> {
         let wait = party.hear_until(party.clock.now() + PATIENCE, |crowd, heard| {
             self.on(crowd, heard)?;

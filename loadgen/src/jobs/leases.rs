@@ -117,7 +117,7 @@ pub(super) fn on_schedule<T: Talk>(
     let from = began + plan.warmup * SECOND;
     let until = from + plan.secs * SECOND;
     let due = |nth: u64| began + nth * every / count as u64;
-    // For each, when its outstanding renewal was due.
+    // The due time of each client's outstanding renewal.
     let mut under_way = vec![None; count];
     let (mut next, mut latency) = (0, histogram());
     let (mut kept, mut errors, mut meter, mut partial) = (0u64, 0u64, None, Vec::new());

@@ -16,7 +16,7 @@ use crate::results::output::{histogram_json, round};
 /// At full scale; otherwise a hundredth, since all objects are written first.
 const OBJECTS: u64 = 100_000;
 const PAGE: u32 = 500;
-/// Objects in flight on each connection while they are created: so many fit its initial window.
+/// Creates in flight on each connection. This many fit into its initial flow-control window.
 const FLIGHT: usize = 16;
 const STAND: u32 = 1;
 

@@ -94,7 +94,7 @@ struct Member {
 enum Turn {
     /// This contender holds the lock.
     Holds(usize),
-    /// It sets a watch on the key before its own.
+    /// This contender sets a watch on the key before its own.
     Looks,
     Waits,
 }
@@ -194,7 +194,7 @@ pub fn chain<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
         }
         let Heard { member, event, now } = heard;
         match event {
-            // Also if the key does not exist yet, or no longer.
+            // This includes the case that the key does not exist.
             Event::Done { tag: LOOK, .. } => {}
             Event::Done { code, .. } if code != 0 => {
                 count.errors += 1;
@@ -253,7 +253,7 @@ pub fn herd<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
                 crowd.ask(member, Ask::WatchOnce(&key), LOOK);
             }
             Event::Done { tag: LOOK, code: 0, .. } => watching[member - first] = true,
-            // The holder gave it up between the attempt and the watch.
+            // The holder released the lock between the attempt and the watch.
             Event::Done { tag: LOOK, .. } => {
                 count.asked += 1;
                 crowd.ask(member, Ask::Acquire(&key), TRY);

@@ -1,5 +1,5 @@
-//! Workloads with steps of their own: watches, sessions, creates, restarts. Each returns figures and a histogram, which
-//! are printed and stored like those of reads and writes.
+//! Scripted workloads: watches, sessions, creates, restarts. Each returns figures and a histogram, which are printed and stored
+//! like those of reads and writes.
 
 mod beside;
 mod checks;

@@ -59,7 +59,7 @@ pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     let count = plan.clients();
     let began = clock.now();
     let until = began + plan.secs * SECOND;
-    // For each lease, since when a renewal is outstanding, and until when the last acknowledged renewal is valid.
+    // For each lease: when its outstanding renewal was sent, and when its last acknowledged renewal expires.
     let mut asked = vec![None; count];
     let mut good_until = vec![began; count];
     let (mut written, mut renewals) = (0, 0);

@@ -51,7 +51,7 @@ impl Audience {
     fn of<T: Talk>(plan: &Plan, clock: Clock) -> Result<Audience, Trouble> {
         let (window, plan) = (Arc::new(Window::default()), plan.clone());
         let (seen, (ready, waits)) = (window.clone(), channel());
-        // A crowd stays with the thread that has made it.
+        // A crowd cannot move between threads, so the new thread creates it.
         let thread = thread::spawn(move || match seat::<T>(&plan, clock) {
             Ok(mut crowd) => {
                 let _ = ready.send(Ok(()));

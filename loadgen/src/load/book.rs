@@ -10,7 +10,7 @@ use crate::clock::SECOND;
 use crate::load::record::{CODE_UNSENT, Gap, Lane, Tally, record};
 use crate::wire::{Ended, Kind, Op, Verdict};
 
-/// One second of one thread.
+/// One thread's measurements for one second.
 pub struct Tick {
     /// When the second began; the warm-up's seconds come before the window.
     pub from: u64,
@@ -36,7 +36,7 @@ pub struct Book {
     pub scribe: Option<Scribe>,
     /// Kept only while keys are prepared.
     pub failures: Option<Vec<Failure>>,
-    /// The stamp of the value that was read last, also kept only then.
+    /// The stamp of the last value read. Kept only while keys are prepared.
     pub last_stamp: u64,
 }
 
@@ -151,7 +151,7 @@ impl Book {
         }
     }
 
-    /// Hands in what was counted since the last tick.
+    /// Sends the counts since the last tick to the main thread.
     pub fn hand_in(&mut self) {
         let tally = std::mem::take(&mut self.tally);
         // The main thread drops the receiver only when the whole run has failed.

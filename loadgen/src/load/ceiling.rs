@@ -1,5 +1,5 @@
-//! Measures what this client can do at most, with the same load against a null server, before the real run. A figure of
-//! more than half of that says as much about the client as about the server.
+//! Measures this client's maximum rate (its ceiling) before the real run, with the same load against a null server. A result
+//! above half of the ceiling may be limited by the client.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

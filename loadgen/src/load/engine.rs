@@ -21,13 +21,12 @@ use crate::wire::pipe::{Filled, Pipe};
 use crate::wire::poll::{Poll, Ready};
 use crate::wire::{Done, Driver, Ended, Op, Shape, Verdict};
 
-/// The fewest slots of a connection, so that preparing the keys of a single client does not take one round trip each.
+/// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
 const SLOTS_MIN: usize = 64;
 /// A send is late if it comes this long after it could have been made: the client is too slow.
 const LATE: u64 = MILLI;
-/// Connections that an open loop writes to in one turn. Each costs a system call. At a higher rate each of them gets
-/// several operations, and the next turn goes to the next connections. With more of them, sends would be late by the
-/// length of the turn alone.
+/// The maximum number of connections that an open loop writes to in one turn. Each costs a system call, and a longer turn would
+/// delay sends. At a high rate each connection gets several operations, and the next turn uses the next connections.
 const ROW: usize = 64;
 const BEAT_AFTER: u64 = 8 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;

@@ -16,7 +16,7 @@ use crate::words::{Harm, ReadMode};
 /// How long a restarted server may take.
 const RETURN: Duration = Duration::from_secs(60);
 
-/// What was done, and when.
+/// The injected fault and its timing.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Done {
     pub what: String,

@@ -1,4 +1,4 @@
-//! Merges the seconds of all threads: into the window's total, its series, its phases.
+//! Merges the per-second measurements of all threads into the window's total, its time series and its phases.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
@@ -21,10 +21,10 @@ pub struct Second {
     pub max: u64,
 }
 
-/// Merges seconds into the figures of the run.
+/// Merges per-second measurements into the figures of the run.
 pub struct Fold<'a> {
     pub plan: &'a Plan,
-    /// Threads of all processes: a second is complete when each has handed it in.
+    /// The number of threads in all processes. A second is complete when each thread has reported it.
     pub parts: usize,
     pub origin: u64,
     pub start: u64,
@@ -33,7 +33,7 @@ pub struct Fold<'a> {
     /// One for each phase of the plan.
     pub phases: Vec<Tally>,
     pub series: Vec<Second>,
-    /// Each second's histograms; the last has what ended after the window.
+    /// Each second's histograms. The last entry holds the operations that ended after the window.
     pub packed: Vec<(u64, Packed)>,
 }
 

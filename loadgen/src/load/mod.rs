@@ -1,4 +1,4 @@
-//! One run: threads that connect, send and count, and the figures made from their seconds.
+//! One run: threads that connect, send and count, and the figures computed from their measurements.
 
 pub mod audience;
 pub mod book;

@@ -1,6 +1,6 @@
-//! Load from several processes. The parent tells each child on its standard input what to do. The child reports on its
-//! standard output when it has finished a step, and hands in its seconds there. All count time from the same moment, so
-//! that their histograms, gaps and histories can be merged.
+//! Load from several processes. The parent sends commands to each child's standard input. The child reports finished steps and
+//! per-second measurements on its standard output. All processes count time from the same moment, so that their histograms, gaps
+//! and histories can be merged.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ struct Order {
     epoch: u64,
 }
 
-/// The lines after it.
+/// The parent's commands after the initial `Order`, one per line.
 #[derive(Serialize, Deserialize)]
 enum Word {
     GoOn,
@@ -73,7 +73,7 @@ type Lines = BufReader<std::process::ChildStdout>;
 pub struct Crew {
     pids: Vec<Pid>,
     hands: Mutex<Vec<(Child, ChildStdin, Lines)>>,
-    /// For each child that has ended, its longer times without an acknowledged write.
+    /// For each finished child, its long intervals without an acknowledged write.
     gaps: Mutex<Vec<Vec<(u64, u64)>>>,
 }
 
@@ -106,7 +106,7 @@ impl Crew {
         Ok(Crew { pids, hands: Mutex::new(hands), gaps: Mutex::new(Vec::new()) })
     }
 
-    /// Starts a thread for each child. It stands for the child where the members of this run wait for each other.
+    /// Starts a thread for each child. The thread represents the child at the barriers between the steps of the run.
     pub fn lead<'scope, 'env>(
         &'env self,
         scope: &'scope Scope<'scope, 'env>,
@@ -172,7 +172,7 @@ impl Crew {
         pids.filter_map(procfs::usage).map(|usage| usage.cpu_us).sum()
     }
 
-    /// Tells all children to end early and hand in what they have.
+    /// Makes all children stop early and report their measurements.
     pub fn interrupt(&self) {
         for &pid in &self.pids {
             let _ = kill_process(pid, Signal::INT);

@@ -1,4 +1,4 @@
-//! What was measured: histograms and counts, one set for each second and thread, merged by the main thread.
+//! Measurements: histograms and counts, one set for each second and thread, merged by the main thread.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

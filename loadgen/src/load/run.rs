@@ -36,7 +36,7 @@ use crate::words::{Exit, Failure, Protocol, Spread};
 pub enum Trouble {
     Connect(String),
     Prepare(String),
-    /// On this machine: files, epoll.
+    /// A failure on this machine, for example of a file or of epoll.
     Local(String),
 }
 
@@ -87,13 +87,13 @@ pub struct Measured {
     /// One for each phase of the plan.
     pub phases: Vec<Tally>,
     pub series: Vec<Second>,
-    /// Each second's histograms; the last has what ended after the window.
+    /// Each second's histograms. The last entry holds the operations that ended after the window.
     pub packed: Vec<(u64, Packed)>,
     /// `None` without writes.
     pub max_gap: Option<u64>,
     /// When the longest gap began, from the beginning of the window.
     pub gap_at: u64,
-    /// With a fault: all longer times without an acknowledged write.
+    /// All long intervals without an acknowledged write. Recorded only if a fault is injected.
     pub without_writes: Vec<(u64, u64)>,
     /// Per pid, before and after.
     pub servers: Vec<(u32, Usage, Usage)>,
@@ -190,7 +190,7 @@ pub fn choose_servers(mut plan: Plan) -> Result<Plan, String> {
     Ok(plan)
 }
 
-/// `history`: a path per thread is made from it, when a history is wanted.
+/// If `history` is given, each thread records its history in a file derived from that path.
 pub fn run(plan: &Plan, history: Option<&PathBuf>, watch: &mut dyn Watch) -> Result<Measured, Trouble> {
     match plan.target {
         Protocol::Zk => run_with::<Zk>(plan, history, watch),

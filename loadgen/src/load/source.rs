@@ -39,7 +39,7 @@ pub struct Mix {
     /// The index of this source, and the number of all sources.
     part: u64,
     parts: u64,
-    /// So many of its newest keys may not exist yet.
+    /// The number of this source's newest keys that may not exist yet.
     under_way: u64,
 }
 
@@ -144,7 +144,7 @@ pub struct Open {
 }
 
 impl Open {
-    /// `paces`: this source's share; starts lie between `from` and the end of the last.
+    /// `paces` is this source's share of the schedule. Operations start between `from` and the end of the last pace.
     pub fn new(mix: Mix, mut pacer: Rng, mut paces: Vec<Pace>, poisson: bool, from: u64) -> Open {
         // Threads begin at different points of the period, so that they do not all send at once.
         let next = from as f64 + pacer.unit() * paces.first().map_or(0.0, |pace| pace.gap);
@@ -163,7 +163,7 @@ impl Source for Open {
             if intended < pace.until {
                 break pace.gap;
             }
-            // A start that a slow pace has put after its own end moves to the beginning of the next pace.
+            // If a slow pace would schedule a start after its own end, the start moves to the beginning of the next pace.
             intended =
                 intended.min(pace.until + self.paces.iter().rev().nth(1).map_or(0, |next| next.gap as u64));
             self.next = self.next.min(intended as f64);

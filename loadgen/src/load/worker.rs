@@ -50,7 +50,7 @@ impl<D: Driver> Worker<'_, D> {
         if !self.shared.meet(keys) {
             return;
         }
-        // The main thread has chosen the time.
+        // Waits until the main thread has chosen the start time.
         if !self.shared.meet(Ok(())) {
             return;
         }

@@ -28,7 +28,7 @@ pub trait Answer {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
-    /// After the first operation.
+    /// When the stall begins, counted from the first operation.
     pub at: Duration,
     pub length: Duration,
 }

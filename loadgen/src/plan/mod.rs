@@ -69,7 +69,7 @@ pub struct Pace {
 pub struct Plan {
     pub workload: Option<String>,
     pub scale: Option<Scale>,
-    /// A workload with steps of its own, instead of reads and writes of keys.
+    /// A scripted workload that replaces the plain reads and writes.
     pub job: Option<Job>,
     pub target: Protocol,
     /// The servers that the clients use.

@@ -48,7 +48,7 @@ pub struct Load {
 pub enum How {
     /// Reads and writes of keys.
     Load(Load),
-    /// Steps of its own, and the number of clients unless `--clients` is given.
+    /// A scripted workload, and its default number of clients.
     Job(Job, usize),
 }
 

@@ -27,7 +27,7 @@ const EDGE: u64 = 50 * MILLI;
 /// Times without an acknowledged write count as unavailable if they are longer than this.
 const UNAVAILABLE: u64 = 100 * MILLI;
 
-/// What a reader must know before trusting the figures.
+/// Problems that limit the validity of the figures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     /// The client was at fault: the figures say nothing about the servers.
@@ -188,7 +188,7 @@ pub fn json(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Value 
         };
         object.insert("p999_before_us".into(), of(&|second| second < at));
         object.insert("p999_after_us".into(), of(&|second| second >= at));
-        // Operations that were held up have ended a second later.
+        // Allows one more second for the delayed operations to finish.
         let until = (fault.at_s + fault.took_ms / 1e3) as u64 + 1;
         object.insert("p999_during_us".into(), of(&|second| (at..=until).contains(&second)));
         let unavailable = measured.without_writes.iter().map(|(from, to)| to - from);

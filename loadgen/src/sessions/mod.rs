@@ -1,4 +1,4 @@
-//! Idle ZooKeeper sessions: what thousands of clients cost that do nothing but ping.
+//! Measures the cost of thousands of idle ZooKeeper sessions, which only ping.
 //!
 //! One thread with blocking sockets, so that a client costs a system call per message and no more. A process holds as
 //! many sessions as it may open files, and several processes can share a load. Sessions that watch or expire are among

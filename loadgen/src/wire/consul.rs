@@ -94,7 +94,7 @@ impl Consul {
         self.shape.push_value(op.stamp, out);
     }
 
-    /// Sends the next request of a key that is read and then written; `true`: it is written.
+    /// Sends the next request of a read-modify-write. Returns true once the key is written.
     fn on_rmw(&mut self, tag: u32, body: &[u8], out: &mut Vec<u8>) -> bool {
         let rmw = self.rmws[tag as usize];
         let op = Op { kind: Kind::Rmw, key: rmw.key, stamp: rmw.stamp };

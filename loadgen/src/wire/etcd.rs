@@ -36,7 +36,7 @@ pub struct Etcd {
     /// Whether answers are parsed, and not only counted.
     keeps: bool,
     asked: Vec<Call>,
-    /// The stream and tag of each call, at half the stream's number modulo the length.
+    /// The stream id and tag of each call, at index `stream / 2 % len`.
     streams: Vec<(u32, u32)>,
     calls: Calls,
     message: Vec<u8>,
@@ -106,8 +106,7 @@ impl Driver for Etcd {
 }
 
 impl Etcd {
-    /// Sends `message`. A stream number whose place is taken is skipped; with four times as many places as calls that is
-    /// rare.
+    /// Sends `message`. Skips stream ids whose entry in `streams` is in use. That is rare with four entries per call.
     fn send(&mut self, path: Field, tag: u32, out: &mut Vec<u8>) {
         while self.streams[self.place(self.calls.next_stream)].0 != 0 {
             self.calls.next_stream += 2;
@@ -127,7 +126,7 @@ impl Etcd {
         (stream != 0 && self.streams[at].0 == stream).then_some((at, self.streams[at].1))
     }
 
-    /// Sends the next request of a key that is read and then written; `true`: it is written.
+    /// Sends the next request of a read-modify-write. Returns true once the key is written.
     fn on_rmw(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &mut self.asked[tag as usize];
         let mut rmw = call.rmw;

@@ -41,7 +41,7 @@ pub enum Kind {
     Scan,
 }
 
-/// A key that is read and then written, between the two requests.
+/// The state of a read-modify-write between its two requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rmw {
     pub key: u64,
@@ -119,7 +119,7 @@ pub struct Shape {
     pub access: Access,
 }
 
-/// A value this long carries its stamp.
+/// The minimum length of a value that carries a stamp.
 pub const STAMPED: usize = 8;
 
 impl Shape {

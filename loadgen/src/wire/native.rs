@@ -1,7 +1,7 @@
 //! quorate's own protocol: framed archives, pipelined. Replies come in any order, and have the number of their request.
 //!
-//! All keys of a run have one length, and all values: an archive is made once and copied, and key and value are written
-//! over its bytes.
+//! Keys and values have fixed lengths within a run. So each request is copied from a template, and its key and value are
+//! overwritten in place.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -142,7 +142,7 @@ impl Pipe {
             Err(error) => return Err(error),
         }
         let state = tls.process_new_packets();
-        // Answers of the handshake are sent here. What does not fit into the socket goes out with the next request.
+        // Sends handshake responses. Bytes that do not fit into the socket go out with the next request.
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,

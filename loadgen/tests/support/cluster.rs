@@ -127,8 +127,8 @@ impl Cluster {
         }
     }
 
-    /// How often each node has lost its leader, by its own counter. A restarted node counts from zero, so its life is
-    /// part of this.
+    /// How often each node has lost its leader, by its own counter. Also identifies each node's boot, because a restart resets
+    /// the counter.
     pub fn leaderless(&self) -> Vec<Vec<String>> {
         let wanted = ["quorate_edge_leaderless_total", "quorate_life "];
         let of = |page: String| {

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 pub const LOADGEN: &str = env!("CARGO_BIN_EXE_loadgen");
-/// A program that has not ended by then hangs.
+/// A program that runs longer than this is considered hung.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A null server: its process, and its address.

@@ -1,4 +1,4 @@
-//! Limits for the memory that clients may take of an edge.
+//! Limits on the memory that clients may use in an edge stage.
 
 use quorate_base::Nanos;
 
@@ -10,13 +10,13 @@ pub struct Limits {
     pub out_high_bytes: usize,
     /// If more output than this waits, the connection is cut: its client does not read.
     pub out_max_bytes: usize,
-    /// The same for all connections together, including incomplete requests. Above it, clients that neither read nor send are
-    /// cut, the largest first; above twice as much, the client with the most output is cut in any case.
+    /// The limit on the buffers of all connections together, including incomplete requests. Above it, stalled clients are
+    /// disconnected, the largest first. Above twice the limit, the client with the most output is disconnected in any case.
     pub out_all_bytes: usize,
     /// Input kept for one connection. It must be more than the longest frame and what the network delivers after a pause.
     pub in_max_bytes: usize,
-    /// If nothing of a send goes out for this long, the connection is cut. This is long, since a client that does not read does
-    /// no harm as long as there is room, and one that is cut reconnects and asks again.
+    /// A connection is closed if a send makes no progress for this long. The timeout is long, because a stalled client does no
+    /// harm while there is room, whereas a disconnected client reconnects and repeats its requests.
     pub stall: Nanos,
 }
 
@@ -33,7 +33,7 @@ impl Default for Limits {
     }
 }
 
-/// Output that all clients of a node may leave unread, and the least share of each lane: some answers are long.
+/// The limit on unread output for a whole node, and each lane's minimum share of it, which must fit long responses.
 const OUT_NODE_BYTES: usize = 64 << 20;
 const OUT_LANE_BYTES: usize = 16 << 20;
 

@@ -7,7 +7,7 @@ use quorate_base::{Epoch, Nanos, NodeId};
 use quorate_observe::Buckets;
 use quorate_replica::{Append, Msg};
 
-/// The same as in etcd: from a tenth of a millisecond to three seconds.
+/// The histogram's bounds, as in etcd: from a tenth of a millisecond to three seconds.
 const BOUNDS: &[Nanos] = &{
     let mut bounds = [Nanos(100_000); 16];
     let mut at = 1;
@@ -38,7 +38,7 @@ impl Default for Trips {
 }
 
 impl Trips {
-    /// By node; any thread may read them.
+    /// The round-trip histograms, indexed by node. Any thread may read them.
     pub fn took(&self) -> Arc<[Buckets]> {
         self.took.clone()
     }

@@ -10,7 +10,7 @@ use crate::tools::snapshot;
 pub struct Args {
     /// A file written by `quorate snapshot save`.
     file: PathBuf,
-    /// `dataDir` of a server without data. Give all members of an ensemble the same.
+    /// `dataDir` of a server without data. Give all members of an ensemble the same snapshot.
     datadir: PathBuf,
 }
 

@@ -144,8 +144,7 @@ impl<T: Talk> Mob<T> {
             mob.on_time();
             let until = mob.next_dial.min(mob.next_drip).min(mob.clock.now() + 20 * MILLI);
             mob.poll.wait(Some(until.saturating_sub(mob.clock.now())), &mut ready)?;
-            // A place that is freed here is taken again in the next turn at the earliest, so no event reaches a wrong
-            // connection.
+            // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
             ready.drain(..).for_each(|event| mob.on_ready(event));
         }
         mob.deeds.held_at_end = mob.held();

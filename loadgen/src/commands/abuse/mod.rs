@@ -54,13 +54,13 @@ pub struct Abuse {
     /// Seconds after the crowd has gone in which latencies may still be worse
     #[arg(long, value_name = "S", default_value_t = 10)]
     pub settle: u64,
-    /// Report harm if the p99 is more than so many times that before the crowd came
+    /// Report harm if the p99 grows by more than this factor after the crowd arrives
     #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
     pub worse: f64,
     /// Report harm if a server's resident memory grows by more than this
     #[arg(long, value_name = "MB", default_value_t = 256)]
     pub memory_mb: u64,
-    /// Allow servers on other hosts. Pass it only if they are yours and nobody else depends on them
+    /// Allow servers on other hosts. Pass it only if they are yours and have no other users
     #[arg(long)]
     pub beyond_loopback: bool,
 

@@ -74,7 +74,7 @@ impl Words {
         talk.ask(Ask::List { below: &self.above, limit: 1000, stale: true }, TAG, out);
     }
 
-    /// Chosen by chance: a long list, as many reads as one request may hold, or as many writes.
+    /// Sends a random expensive request: a long list, or the maximum number of reads or writes.
     pub fn costly(&self, talk: &mut impl Talk, chance: u64, out: &mut Vec<u8>) {
         let parts: Vec<Part<'_>> = match chance % 3 {
             0 => {

@@ -32,7 +32,7 @@ const WATCH: u32 = 2;
 pub trait Mix<T: Talk>: Sized {
     /// Names of the kinds, for the figures.
     const LANES: &'static [&'static str];
-    /// The first so many kinds are writes, which are also reported together.
+    /// The number of leading entries in `LANES` that are writes. These are also reported together.
     const WRITES: usize = 0;
 
     /// Creates what the workload needs.

@@ -55,7 +55,7 @@ pub enum Own<'a> {
         ttl_s: u64,
     },
     Deregister(&'a str),
-    /// Reports whether an instance is well.
+    /// Reports whether an instance is healthy.
     Report {
         id: &'a str,
         well: bool,

@@ -32,7 +32,7 @@ enum Kind {
 struct Call {
     tag: u32,
     kind: Kind,
-    /// The answer so far; of records only an incomplete message.
+    /// The response received so far. For `Records`, only the last incomplete message.
     answer: Vec<u8>,
     records: u64,
 }
@@ -42,9 +42,9 @@ struct Call {
 enum Fires {
     #[default]
     Each,
-    /// The first; then the watch is cancelled.
+    /// Only the first event. The watch is then cancelled.
     Once,
-    /// Each, with what has changed.
+    /// Every event, with its key and revision.
     Telling,
 }
 

@@ -1,5 +1,5 @@
-//! A crowd: thousands of clients in one thread that hold sessions, watches and keys and do little else. It handles
-//! sockets, handshakes and heartbeats. The steps are up to the jobs, and the protocol of each connection to its `Talk`.
+//! A crowd: thousands of clients in one thread that hold sessions, watches and keys. It handles sockets, handshakes and
+//! heartbeats. A job chooses the requests, and a `Talk` implements the protocol of each connection.
 
 pub mod consul;
 pub mod etcd;
@@ -246,7 +246,7 @@ impl<T: Talk> Crowd<T> {
         }
     }
 
-    /// When it last sent anything.
+    /// The time of this member's last send.
     pub fn last_send(&self, at: usize) -> u64 {
         self.members[at].last_send
     }

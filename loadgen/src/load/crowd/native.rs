@@ -14,7 +14,7 @@ use super::{Ask, CHANGED, Event, HELD, NO_TAG, Part, Settings, Talk, below};
 use crate::wire::Malformed;
 use crate::wire::native::Connection;
 
-/// Watches are numbered from here on, other requests by their tags.
+/// The first request number for watches. Other requests use their tag as their number.
 const WATCHES: u64 = 1 << 32;
 
 pub struct Native {
@@ -24,7 +24,7 @@ pub struct Native {
     /// Watches by number: the tag, and whether the first event ends it.
     watches: HashMap<u64, (u32, bool)>,
     lease: u64,
-    /// Tags of requests whose answers have a meaning beyond success.
+    /// Tags of pending lease grants, lock attempts and guarded writes, whose replies need further parsing.
     grants: Vec<u32>,
     locks: Vec<u32>,
     guards: Vec<u32>,

@@ -44,7 +44,7 @@ fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -
     Engine::new(Clock::start(), settings, &shape(protocol), book).expect("epoll")
 }
 
-/// So many operations, all due since the beginning.
+/// A source with this many operations, all overdue.
 struct Due(u64);
 
 impl Source for Due {
@@ -73,11 +73,11 @@ fn due_requests_rotate_over_groups_of_connections() {
     engine.issue(&mut Due(10 * 64), now);
     let first = busy(&engine);
     assert_eq!((count(&first, 10), count(&first, 0)), (64, 200 - 64), "{first:?}");
-    // Few are due: each goes to a connection of its own, the longest idle first.
+    // If few operations are due, each gets its own connection, starting with the longest idle.
     engine.issue(&mut Due(5), now);
     let second = busy(&engine);
     assert_eq!((count(&second, 10), count(&second, 1)), (64, 5), "{second:?}");
-    // More than one row can take: other connections are used as well.
+    // If more are due than `ROW` connections can take, other connections are used as well.
     engine.issue(&mut Due(70 * 64), now);
     assert_eq!(engine.outstanding, 80 * 64 + 5);
     assert!(busy(&engine).iter().all(|busy| *busy <= 64));

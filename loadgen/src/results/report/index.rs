@@ -62,8 +62,7 @@ fn overview(folders: &[Folder]) -> String {
     text
 }
 
-/// The headlines of all folders as one table, for readers who have read nothing else. If a figure was measured more than
-/// once, the newest counts.
+/// A summary table of the headline figures of all folders. If a figure was measured more than once, the newest counts.
 fn figures(folders: &[Folder]) -> String {
     let mut text = "| what | measured | wanted | raw files |\n|---|---|---|---|\n".to_string();
     let mut rows = 0;
