@@ -1,5 +1,4 @@
-//! Changes of members and leadership that clients may request. Whichever node was asked, the leader carries them out and
-//! reports the result.
+//! Membership and leadership changes that clients may request at any node. The leader executes them and reports the result.
 
 use crate::NodeId;
 

@@ -23,7 +23,7 @@ macro_rules! keys {
         }
 
         impl $Args {
-            /// These values; those that are missing are taken from `file`.
+            /// Fills the missing values from `file`.
             pub fn or(self, file: $Args) -> $Args {
                 $Args { $($key: self.$key.or(file.$key),)* $($group: self.$group.or(file.$group),)? }
             }

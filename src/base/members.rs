@@ -104,7 +104,7 @@ impl Membership {
         self.members.iter().find(|member| member.key == Some(key))
     }
 
-    /// At least one member's key is recorded; those of the others are, too, or will be shortly.
+    /// Whether any member's key is recorded. If so, the other keys are recorded too, or will be shortly.
     pub fn has_keys(&self) -> bool {
         self.members.iter().any(|member| member.key.is_some())
     }

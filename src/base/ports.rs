@@ -52,7 +52,7 @@ impl From<SocketAddr> for Ends {
 #[derive(Clone, Debug, Default)]
 pub struct Datagrams {
     bytes: Vec<u8>,
-    /// Each with the offset of its end; it starts at the end of the previous one.
+    /// Each datagram's addresses and end offset. A datagram starts where the previous one ends.
     items: Vec<(Ends, usize)>,
 }
 

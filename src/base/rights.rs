@@ -5,7 +5,7 @@ use super::Identity;
 /// A right that an operator grants to identities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// What the node reports about itself: status, metrics, connections.
+    /// Read the node's status, metrics and connections.
     See,
     /// Change members, move leadership.
     Operate,
@@ -99,8 +99,8 @@ pub fn lacks(who: Option<&Identity>, right: Right, certified: bool) -> String {
     }
 }
 
-/// The error message for a client that could read all data if the data had no users of their own. `guard`: how they are
-/// protected.
+/// The error message for a client that may not read the data because the data has its own access control, which `guard`
+/// describes.
 pub fn lacks_name(who: Option<&Identity>, guard: &str) -> String {
     let named = who.map(|who| &*who.subject).filter(|subject| !subject.is_empty()).unwrap_or(ANYBODY);
     let [key, operate] = [Right::ReadAll, Right::Operate].map(Right::key);

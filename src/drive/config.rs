@@ -128,8 +128,8 @@ pub struct Config {
     /// Those of them that have no vote.
     pub learners: Vec<NodeId>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// Addresses of doors that are on only by default, of these and the admin door. If such a port is taken, the node starts
-    /// without that door.
+    /// The addresses of doors, including the admin door, that are enabled only by default. If such a port is in use, the node
+    /// starts without that door.
     pub unasked: Vec<SocketAddr>,
     /// File of the secret between members, and whether members without it are accepted, too. `None`: there is no secret.
     pub peer_secret: Option<(PathBuf, bool)>,
@@ -168,7 +168,7 @@ impl Args {
         let wrong = |why: toml::de::Error| bad("file", why.to_string());
         let own: Args = toml::from_str(text).map_err(wrong)?;
         let doors = doors::Args::from_toml(text)?;
-        // Each group has taken its own keys. A key that is no flag belongs to none.
+        // Each group has read its own keys. A key without a matching flag is unknown.
         let flags = Args::augment_args(clap::Command::new("serve"));
         let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
         match text.parse::<toml::Table>().map_err(wrong)?.keys().find(|key| !is_known(key)) {
@@ -177,7 +177,7 @@ impl Args {
         }
     }
 
-    /// A peer that passes for a member can end a cluster, so off loopback members must authenticate each other.
+    /// A peer that impersonates a member can destroy the cluster, so members must authenticate each other outside loopback.
     fn secret_of_peers(
         &self,
         at: Option<SocketAddr>,

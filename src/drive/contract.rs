@@ -406,7 +406,7 @@ fn a_connection_closes_right_after_a_short_final_message() {
             assert_eq!(all.len(), 100);
             begin.elapsed()
         };
-        // If the end waited for another event, no attempt would be fast. Otherwise one is, once this machine has the time.
+        // If the close waited for another event, every attempt would be slow. Several attempts allow for a busy machine.
         let begin = Instant::now();
         while farewell() >= Duration::from_millis(4) {
             assert!(begin.elapsed() < PATIENCE, "the end waits for another event");

@@ -20,9 +20,9 @@ use crate::late_writes;
 const LOCK: &str = "lock";
 const UNFINISHED: &str = ".new";
 
-/// The file of the last removed snapshot: the next snapshot is written over it. To return a gigabyte to the file system and to
-/// take one from it, at every snapshot, delayed the log's writes by up to 25 ms on file systems with trim. No other file may use
-/// its space: when other programs have filled the file system, the snapshot that frees the log is written here.
+/// The file of the last removed snapshot, which the next snapshot overwrites. Freeing and allocating a gigabyte for every
+/// snapshot delayed log writes by up to 25 ms on file systems with trim. No other file may use this space: if other programs fill
+/// the file system, the snapshot that frees the log is written here.
 const SPARE: &str = "spare";
 
 /// Bytes of zeros per write when a file is created: small enough to delay the log's writes only a little.
@@ -322,18 +322,18 @@ impl Dir {
     }
 }
 
-/// A removed file that still has bytes, or the surplus behind the end of a file that stays.
+/// A file whose space is being freed in steps, after its removal or truncation.
 pub struct Leaving {
     file: ports::File,
     path: PathBuf,
     open: File,
     left: u64,
-    /// The length of a file that stays.
+    /// The final length of a truncated file.
     until: Option<u64>,
 }
 
 impl Leaving {
-    /// Whether the file stays, with a new end.
+    /// Whether the file is truncated rather than removed.
     pub fn ends(&self) -> bool {
         self.until.is_some()
     }

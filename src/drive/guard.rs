@@ -1,5 +1,5 @@
-//! TLS between the sockets and a station. The station gets plaintext, and hears of a connection only after the handshake. Works
-//! with every runtime. Connections without TLS pass through.
+//! TLS between the sockets and a station. The station gets plaintext, and sees a connection only after the handshake. Works with
+//! every runtime. Connections without TLS pass through.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -166,7 +166,7 @@ impl<S: Station> Guard<S> {
         }
     }
 
-    /// Ends a connection that cannot go on: sends an alert, closes it, and tells the station if that knows it.
+    /// Ends a failed connection: sends an alert, closes it, and notifies the station if the station knows of it.
     fn fail<P: Ports>(&mut self, now: Nanos, conn: ConnId, why: &str, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(link) = find(&mut tls.links, conn) else { return };

@@ -77,7 +77,7 @@ mod tests {
         tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
     }
 
-    /// The successor read the log before the last write of its killed predecessor had landed.
+    /// Regression: a new process read the log before the last write of its killed predecessor had landed.
     #[test]
     fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
         let at = scratch();

@@ -1,5 +1,5 @@
-//! Ends connections between nodes whose bytes stay unacknowledged. TCP itself doubles its wait after each loss, so a link would
-//! stay dead for about as long again as its network was.
+//! Ends connections between nodes whose bytes stay unacknowledged. TCP doubles its retransmission timeout after each loss, so a
+//! link could otherwise stay dead for twice as long as the network outage.
 //!
 //! `TCP_USER_TIMEOUT` would end them too, but also the connections of a peer that acknowledges and has no room for more. Such a
 //! peer is only slow, and keeps its link: over a new one it would receive the same bytes once more.

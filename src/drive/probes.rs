@@ -15,7 +15,7 @@ use rustls::ClientConfig;
 /// The most probes that run at once; others wait.
 const THREADS_MAX: usize = 128;
 const STACK: usize = 256 << 10;
-/// The most that is read of a program's output.
+/// The limit on the output read from a program.
 const OUTPUT_MAX: u64 = 64 << 10;
 
 #[derive(Default)]
@@ -104,7 +104,7 @@ fn failed(why: &std::io::Error) -> Event<'static> {
     }
 }
 
-/// The same words as Go's, which users know from Consul.
+/// Formats an error with Go's wording, which users know from Consul.
 fn words(why: &std::io::Error) -> String {
     match why.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused".into(),

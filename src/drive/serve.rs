@@ -239,8 +239,8 @@ pub fn draw_cluster() -> ClusterId {
     ClusterId(u128::from(random()) << 64 | u128::from(random()))
 }
 
-/// What a new directory starts with: the cluster, its own id, the founding members (none for a node that joins), and the first
-/// boot.
+/// The initial values of a new directory: the cluster id, the member id, the founding members (none for a joining node), and the
+/// first boot count.
 pub(super) fn founding(config: &Config, join: bool) -> (ClusterId, MemberId, Membership, BootCount) {
     let cluster = config.cluster.unwrap_or_else(draw_cluster);
     let incarnation = Incarnation(random().max(1));

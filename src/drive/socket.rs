@@ -257,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    /// The server produced a gigabyte for 500 watchers that never read, and the p99 latency of other clients tripled.
+    /// Regression: the server produced a gigabyte for 500 watchers that never read, and tripled other clients' p99 latency.
     #[test]
     fn the_kernel_buffers_little_for_a_client_that_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -88,8 +88,8 @@ pub fn locked_bytes(loops: usize) -> usize {
 /// Open files reserved for peers, the log, snapshots and the admin door.
 const FILES_SPARE: u64 = PEERS_MAX as u64 + 256;
 
-/// The default limit of client connections per loop. Users of Consul come with 10,000 blocking queries at one node, which
-/// exceeded a limit of 10,000.
+/// The default limit of client connections per loop. Consul deployments can have 10,000 blocking queries at one node, so a limit
+/// of 10,000 was too low.
 const CLIENTS: usize = 50_000;
 
 /// If fewer than these are possible, a warning is logged.
@@ -116,7 +116,7 @@ pub fn clients_max(config: &Config) -> usize {
     config.connections_max.unwrap_or(CLIENTS).min(free as usize / config.loops.len())
 }
 
-/// Returns what runs the loops. Fails if the machine cannot run this configuration, and warns of what will be slow.
+/// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
 pub fn check(config: &Config) -> Result<Runtime, StartError> {
     let runtime = match config.runtime {
         Some(Runtime::Poll) => Runtime::Poll,
@@ -174,7 +174,7 @@ fn read_secrets<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) 
     text.and_then(|text| parse(&text)).map_err(|why| StartError::Secret { file: file(), why })
 }
 
-/// What the process offers to doors.
+/// The services that the process provides to doors.
 pub fn host(lanes: usize) -> Host {
     let read =
         |file: &Path| std::fs::read(file).map_err(|why| format!("{} cannot be read: {why}", file.display()));

@@ -10,10 +10,10 @@ use crate::parcel::{Base, Marks};
 use crate::snapshot;
 use crate::superblock::{FILE_BYTES, Super};
 
-/// Creates a new, empty log for a node with a random incarnation. `config` is the founding configuration, or empty
-/// for a node that joins. A joining node does not vote until the log names its incarnation, since an earlier holder
-/// of its id may have voted already. `boot` is the start of its boot count. It must be greater than any boot count
-/// that its id ever had, or the commands that it stamps are taken for old ones; the wall clock in milliseconds is.
+/// Creates a new, empty log for a node with a random incarnation. `config` is the founding configuration, or empty for a joining
+/// node. A joining node does not vote until the log names its incarnation, since an earlier holder of its id may have voted
+/// already. `boot` is the initial boot count. It must exceed every boot count that this id ever had, or the node's commands are
+/// mistaken for old ones. The wall clock in milliseconds meets this requirement.
 pub fn format(
     media: &mut impl Media,
     cluster: ClusterId,

@@ -344,7 +344,7 @@ impl Log {
         Ok(vec![body(place, batch), frame])
     }
 
-    /// Whether `batch` can be the one that was in its slot.
+    /// Whether `batch` matches everything that is known about the lost batch in its slot.
     pub fn fits(&self, batch: &Batch) -> bool {
         let head = batch.head();
         let Some(held) = self.held(head.index) else { return false };

@@ -88,8 +88,8 @@ pub struct Ease(pub u64);
 impl Ease {
     pub const FULL: Ease = Ease(1000);
 
-    /// From the room that is left for the log now and when the snapshot was begun. The delay is 0 once half of that room is
-    /// used, so that the snapshot is finished before the log is full, if the disk is fast enough.
+    /// Computes the delay from the log's free space now and at the start of the snapshot. The delay is 0 once half of that space
+    /// is used, so that the snapshot finishes before the log is full, if the disk is fast enough.
     pub fn of(left: u64, at_begin: u64) -> Ease {
         let share = left.saturating_mul(1000) / at_begin.max(1);
         Ease((2 * share.min(1000)).saturating_sub(1000))

@@ -41,7 +41,7 @@ pub struct Opened {
     pub report: Report,
 }
 
-/// What recovery found, for the operator's log.
+/// Recovery's findings, for the operator's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub segments: usize,
@@ -75,7 +75,7 @@ pub struct Expect {
     pub node: Option<NodeId>,
 }
 
-/// What recovery decided about a disk; nothing has been written yet.
+/// Recovery's decisions about a disk. Nothing has been written yet.
 #[derive(Debug)]
 pub struct Examined {
     pub sup: Super,

@@ -1,5 +1,5 @@
-//! Plans how a data directory shares out its bytes before any are written: between the log and snapshots, which also limits the
-//! state. Pure functions: a bound in, sizes out.
+//! Divides a data directory's space between the log and snapshots, which also limits the size of the state. These are pure
+//! functions of the directory's size limit.
 
 use crate::layout::Params;
 

@@ -14,7 +14,8 @@ use crate::{BatchHead, OpenError};
 /// Read-ahead for sequential access.
 const AHEAD: usize = 1 << 20;
 
-/// Power loss cannot leave a gap without frames that is this many times as long as the window of batches in flight.
+/// A run of empty slots counts as the end of the frames if it is this many in-flight windows long. Power loss cannot leave such a
+/// gap.
 const GAP: u32 = 4;
 
 /// Reads a file's pages through a buffer, so that a log of small batches is not read page by page.

@@ -135,7 +135,7 @@ pub fn whole(bytes: u64) -> u64 {
     bytes.div_ceil(PAGE as u64).saturating_mul(PAGE as u64)
 }
 
-/// What the end of a snapshot file says. The file was complete once; damage since then is found when it is loaded.
+/// The trailer and seal of a snapshot file. The file was complete once. Later damage is found when it is loaded.
 #[derive(Clone, Copy, Debug)]
 pub struct Sealed {
     pub trailer: Trailer,

@@ -57,7 +57,7 @@ pub struct Super {
     pub segment_bytes: u64,
     pub header_slots: u32,
     pub window_batches: u32,
-    /// Batches up to here were recycled. Changes to this are written only together with other ones.
+    /// Batches up to here were recycled. A change of this field alone does not cause a write.
     pub recycled: Index,
     /// Every batch up to here has been durable: damage there came later.
     pub watermark: Index,
@@ -75,7 +75,7 @@ pub enum BadCopy {
     /// No magic number: torn, rotten, or not written by quorate.
     Strange,
     Damaged,
-    /// In this format, which this build does not know, written by that build.
+    /// An unknown format version, and the build that wrote it.
     Version(u16, Build),
 }
 
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(Super::decode(&bytes, 2), Err(BadCopy::Damaged));
     }
 
-    /// A node of a cluster that records keys was started with release 0.2.0; afterwards its directory could not be opened.
+    /// Regression: after a node with recorded keys had run release 0.2.0, its directory could not be opened.
     #[test]
     fn a_release_that_ignores_keys_continues_the_generations() {
         let mut disk = disk();

@@ -182,8 +182,8 @@ mod tests {
         assert_eq!(due(&mut timers, 111), [2]);
     }
 
-    /// Worlds with sessions, seed 16: a leader that had led before, in a cluster without writes for a while, counted
-    /// from a time that its successor's batches never reached. No timer ran out until they did.
+    /// Regression (sessions, seed 16): in an idle cluster, a re-elected leader counted from a time in its earlier epoch that was
+    /// ahead of the cluster time. No timer expired until the cluster time caught up.
     #[test]
     fn a_fast_clock_in_an_earlier_epoch_does_not_delay_expiry() {
         let mut timers = Timers::default();

@@ -32,7 +32,7 @@ pub struct Reply {
     pub code: u16,
     pub kind: &'static str,
     pub body: String,
-    /// What a browser that shows the reply may load and run, as a content security policy.
+    /// The content security policy, which limits what a browser may load and run.
     pub policy: Cow<'static, str>,
 }
 

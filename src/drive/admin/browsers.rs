@@ -1,5 +1,5 @@
-//! Protects against requests that other sites' pages make: a browser sends them with its user's certificate, or from inside the
-//! network. Clients that are no browsers send none of these headers, and are not affected.
+//! Protects against cross-site requests, which a browser sends with its user's certificate or from inside the network. Other
+//! clients send none of these headers and are not affected.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -15,7 +15,7 @@ pub struct CachedAnswer<T> {
     pending: Cell<bool>,
 }
 
-/// A caller that stops waiting leaves the question to the next one.
+/// Marks a request as in flight. If its caller stops waiting, the next caller sends the request again.
 struct Pending<'a>(&'a Cell<bool>);
 
 impl Drop for Pending<'_> {

@@ -18,7 +18,7 @@ use crate::clock;
 
 /// The most rows that a page shows, and that a lane lists.
 const ROWS: usize = 200;
-/// Requests per second are counted over at least the first span, and at most the second.
+/// The minimum and maximum interval over which request rates are measured.
 const SPAN: Duration = Duration::from_secs(1);
 const OLD: Nanos = Nanos(10_000_000_000);
 /// How long to wait for a lane's list: the number of checks, and the time between two.

@@ -20,7 +20,7 @@ pub enum Route {
     Cluster,
     /// Latencies of one kind of operation over the last hour: its door, and its name.
     Hour(String, String),
-    /// The course of single batches: see `traces`.
+    /// Traces of individual batches: see `traces`.
     Traces(String),
     /// The newest lines of the log.
     Log,

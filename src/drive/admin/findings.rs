@@ -7,7 +7,7 @@ use super::overview::MemberStatus;
 
 /// Certificates are reported this long before they expire.
 pub const SOON_MS: u64 = 14 * 86_400_000;
-/// A node that is this many batches behind is not just busy with the newest ones.
+/// A node that is this many batches behind is reported as lagging.
 const LAG: u64 = 1_000;
 /// Clocks that differ by this many milliseconds are not synchronized.
 const CLOCKS_MS: u64 = 1_000;

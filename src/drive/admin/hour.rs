@@ -1,4 +1,4 @@
-//! Latencies over the last hour: a histogram for every ten seconds. Each kind of operation takes 60 KiB, once there has been one.
+//! Latencies over the last hour: a histogram for every ten seconds. Each kind of operation takes 60 KiB from its first use.
 
 use std::collections::{BTreeMap, VecDeque};
 

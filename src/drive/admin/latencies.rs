@@ -1,4 +1,4 @@
-//! Recent latencies. The histograms of the stages only grow, so the difference since the last look is what happened since.
+//! Recent latencies. The stages' histograms are cumulative, so recent values are the difference between two readings.
 
 use std::collections::VecDeque;
 
@@ -33,7 +33,7 @@ struct LatencyTracker {
 #[derive(Default)]
 pub struct LatencyTrackers {
     doors: Vec<LatencyTracker>,
-    /// The waits of batches.
+    /// The latencies of batches in each stage.
     stages: Vec<LatencyTracker>,
     past: VecDeque<u64>,
 }

@@ -54,7 +54,7 @@ use crate::reload::Refused;
 /// Writes some of the numbers of `/metrics`.
 pub type Source = Box<dyn Fn(&mut Text) + Send>;
 
-/// How often the refusals without a line in the log are counted there.
+/// How often the number of suppressed refusal messages is logged.
 const COUNTED: Duration = Duration::from_secs(10);
 
 /// The rights that the configuration gives at the moment.
@@ -83,11 +83,11 @@ impl Rules {
     }
 }
 
-/// All that the door needs of this node.
+/// The admin door's access to the rest of the node.
 pub struct Backend {
     pub questions: Questions,
     pub doors: Arc<Servers>,
-    /// Of the loops that make the content of the doors' pages.
+    /// Wake the loops that generate the doors' pages.
     pub bells: Vec<Arc<Doorbell>>,
     pub sources: Vec<Source>,
     /// The directory with the snapshots for download.
@@ -151,7 +151,7 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
         };
         let server = server.clone();
         spawn_local(async move {
-            // After an error the client is disconnected, and cannot be told.
+            // An error ends the connection, so it cannot be reported to the client.
             let _ = server.receive(stream, from).await;
         });
     }

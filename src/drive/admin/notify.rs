@@ -30,7 +30,7 @@ pub async fn once_ready(server: &Server) {
     }
 }
 
-/// Uses etcd's words, and is as fast.
+/// Ends the process after this node's removal, as promptly as etcd and with etcd's log message.
 pub async fn end_once_removed(server: &Server) {
     while !server.is_removed().await {
         time::sleep(SECOND).await;

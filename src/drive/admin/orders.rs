@@ -28,8 +28,8 @@ impl Backend {
         }
     }
 
-    /// Used until the configuration records keys. Then an asker at the peer port has proven that it is a node, or it is on
-    /// this host. Others may not give orders or ask for sessions.
+    /// Whether callers at the peer port are authenticated as nodes or are on this host. Otherwise they may not give orders or
+    /// list sessions. Used only until the configuration records keys.
     pub async fn knows_nodes(&self) -> bool {
         let in_tls = self.others.keys.as_ref().is_some_and(|keys| keys.now().dials.is_some());
         let is_here =

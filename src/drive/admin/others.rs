@@ -14,7 +14,7 @@ use crate::clock;
 use crate::keys::KeyRing;
 use crate::question::{Whom, ask};
 
-/// The time limit for each step of a question that every open page repeats. Slower members are shown as silent.
+/// The timeout for each step of the status request that open dashboards repeat. Slower members are shown as silent.
 pub const PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]

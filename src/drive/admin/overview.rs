@@ -101,7 +101,7 @@ fn url(at: SocketAddr, in_tls: bool, peer: &str) -> String {
 fn cluster(asked: Option<u64>, told: &[MemberStatus], soon: &str) -> Value {
     let newest = told.iter().map(|one| one.number("commit")).max().unwrap_or(0);
     let epoch = told.iter().map(|one| one.number("epoch")).max().unwrap_or(0);
-    // A node of an older epoch has not heard of the last election.
+    // A node in an older epoch has missed the last election.
     let of_epoch = told.iter().filter(|one| one.number("epoch") == epoch);
     let leader = of_epoch.filter_map(|one| one.status()?["leader"].as_u64()).next();
     let members: Vec<Value> = told.iter().map(|one| member(one, leader, newest)).collect();

@@ -243,8 +243,8 @@ impl Server {
         self.backend.rights.let_pages_write(self.backend.writes)
     }
 
-    /// Without configured rights all callers may do everything, except read data that has users of its own. Returns how that
-    /// data knows its users.
+    /// Without configured rights all callers may do everything, except read data that has its own access control. Returns a
+    /// description of that access control.
     fn guard(&self, right: Right) -> Option<&'static str> {
         let is_concerned = right == Right::ReadAll && self.backend.rights.are_open();
         self.backend.doors.guard().filter(|_| is_concerned && !planted::is(Bug::OpenAdminData))

@@ -1,4 +1,4 @@
-//! The course of single writes at all members: shows where slow ones have waited.
+//! Traces of individual writes at all members, which show where slow writes have waited.
 //!
 //! One word selects the batches, between nodes and over HTTP: `slowest` (of the last hour), `last`, `minute-N` (counted from
 //! 1970) or `batches-N-M`.

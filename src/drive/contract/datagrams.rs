@@ -44,7 +44,7 @@ fn datagram_responses_return_to_their_sender() {
         let (rig, at) = with_datagrams(runtime);
         let clients: Vec<UdpSocket> = (0..3).map(|_| socket()).collect();
         for round in 0..10u8 {
-            // More than one system call receives.
+            // More datagrams than one system call can receive.
             for n in 0..50u8 {
                 clients.iter().zip(0..).for_each(|(client, who)| {
                     assert_eq!(client.send_to(&[round, n, who], at).unwrap(), 3);
@@ -71,7 +71,7 @@ fn datagram_responses_return_to_their_sender() {
     }
 }
 
-/// For a client each address of this host is another server.
+/// A client treats each address of this host as a different server.
 #[test]
 fn responses_use_the_destination_address_of_the_request() {
     for runtime in EACH {

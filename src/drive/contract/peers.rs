@@ -13,7 +13,7 @@ fn with_peers(runtime: Runtime, probe: Probe, clients_max: usize) -> (Rig, Socke
     (rig, at)
 }
 
-/// 10,000 idle client connections kept a node from accepting and dialling its peers.
+/// Regression: 10,000 idle client connections kept a node from accepting and dialling its peers.
 #[test]
 fn clients_cannot_take_the_slots_reserved_for_peers() {
     for runtime in EACH {

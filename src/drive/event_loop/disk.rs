@@ -16,7 +16,7 @@ use crate::event_loop::{EventLoop, Ready};
 use crate::kernel::{Done, Request};
 use crate::slow::Slow;
 
-/// The longest write that joined blocks make.
+/// The maximum size of a write that merges adjacent blocks.
 const JOINED_MAX: usize = 1 << 20;
 
 /// The data of an operation.
@@ -27,7 +27,7 @@ enum Payload {
     In(BlockMut),
 }
 
-/// A write that starts at the end of the turn, which may also ask for its neighbours.
+/// A write that is deferred to the end of the turn, so that adjacent writes can be merged with it.
 struct QueuedWrite {
     token: u64,
     file: File,

@@ -36,7 +36,7 @@ const QUIET_ROUNDS: u32 = 16;
 const GATHER: Nanos = Nanos(4_000_000);
 const GATHER_MAX: usize = 64;
 
-/// The most time for the last sends of a finished station.
+/// The time limit for the last sends of a finished station.
 const FAREWELL: Nanos = Nanos(500_000_000);
 
 /// An event that did not come from the kernel.

@@ -12,7 +12,7 @@ use crate::event_loop::{EventLoop, Ready};
 use crate::kernel::{Buffers, Done, Kind, Request};
 use crate::{clock, socket};
 
-/// The most time for a closed connection to send its last bytes and to be closed by the peer.
+/// The time limit for a closed connection to send its last bytes and to be closed by the peer.
 const LINGER: Nanos = Nanos(2_000_000_000);
 
 /// The pause of a listener after an error that takes time to pass, such as too many open files.

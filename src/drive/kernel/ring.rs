@@ -172,8 +172,8 @@ impl Kernel for Ring {
         self.wait(1, 0, wait);
     }
 
-    /// A message then costs one system call and one round. Waking up for its completion would cost a second of each. If a send
-    /// does not complete because its receiver's buffers are full, it delays the next event by at most `OVERDUE_US`.
+    /// Sleeping past the completion of a short send saves one system call and one round per message. If a send does not complete
+    /// because its receiver's buffers are full, it delays the next event by at most `OVERDUE_US`.
     fn park_past_prompt(&mut self, wait: Nanos) {
         match self.prompt {
             0 => self.park(wait),

@@ -58,7 +58,7 @@ fn head_of(tail: &[u8]) -> u64 {
     if let Some(eight) = tail.first_chunk::<8>() {
         return u64::from_be_bytes(*eight);
     }
-    // Not through a padded copy: reading a word that was just written byte by byte stalls the processor.
+    // Avoids a padded copy: reading a word that was just written byte by byte stalls the processor.
     (0..).zip(tail).fold(0, |head, (at, &byte)| head | u64::from(byte) << (56 - 8 * at))
 }
 

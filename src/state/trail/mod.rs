@@ -264,7 +264,7 @@ impl Trail {
         if number < first.first || number >= self.end {
             return None;
         }
-        // Compaction reads at the start, and reads after writes at the end.
+        // Checks both ends first: compaction reads the oldest entries, and most other reads need the newest.
         if number < first.end() {
             return Some(0);
         }
@@ -289,8 +289,8 @@ impl Trail {
         })
     }
 
-    /// The entries from `number` on at which keys were created or deleted. Of loaded blocks, where this is unknown, all
-    /// entries.
+    /// The entries from `number` on at which keys were created or deleted. Blocks loaded from a snapshot lack this information,
+    /// so all their entries are returned.
     pub fn turns(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
         let number = number.max(self.first());
         let at = self.block(number).unwrap_or(self.blocks.len());
