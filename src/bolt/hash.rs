@@ -8,7 +8,7 @@ use quorate_base::sum;
 
 use super::records::{Change, KEY, Revision};
 
-/// Takes the changes in order.
+/// Computes the hash from changes that are added in revision order.
 #[derive(Debug)]
 pub struct HashKv {
     compacted: Option<u64>,

@@ -49,7 +49,7 @@ impl<S: Source> Database<S> {
         if sum.finish().as_ref() == told { Ok(true) } else { Err(Error::Sum) }
     }
 
-    /// Reads all buckets, also nested ones. Finds whatever a later walk would fail at, and pages that belong to two
+    /// Reads all buckets, including nested ones. Finds any damage that would fail a later walk, and pages that belong to two
     /// buckets. Returns the number of keys.
     pub fn check(&mut self) -> Result<u64, Error> {
         let mut keys = 0;

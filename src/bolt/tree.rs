@@ -15,7 +15,7 @@ pub struct Pager {
     pub next: u64,
     /// Finished pages, which the caller takes away.
     pub out: Vec<u8>,
-    /// Over all that was written. `None`: this is a plan, which writes nothing.
+    /// The checksum of all written bytes. `None` for a plan, which writes nothing.
     sum: Option<digest::Context>,
 }
 
@@ -69,7 +69,7 @@ struct Open {
 impl Open {
     fn add(&mut self, element: Element, key: &[u8], value: &[u8]) {
         let length = self.length.max(HEADER) + ELEMENT + key.len() + element.value_len;
-        // A branch needs at least two children: bbolt fails at others.
+        // bbolt requires at least two children in a branch.
         if length > PAGE && self.fitted == 0 && self.elements.len() >= 2 {
             self.fitted = self.elements.len();
         }

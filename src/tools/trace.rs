@@ -1,4 +1,4 @@
-//! `quorate trace`: shows where slow writes have waited, by the accounts of all members.
+//! `quorate trace`: shows where slow writes have waited, using the traces of all members.
 
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::tools::http;
 use crate::tools::nodes::{Nodes, unreached};
 
-/// The asked node asks all members, each of which may take some seconds.
+/// The timeout. The contacted node queries all members, each of which may take some seconds.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]

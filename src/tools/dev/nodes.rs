@@ -36,7 +36,7 @@ pub struct NodeSpec {
     pub log: PathBuf,
     /// The cores reserved for this node; empty: it shares all cores with the other nodes.
     cores: Vec<usize>,
-    /// The number of cores for which the node starts threads, whatever cores it has.
+    /// The number of cores for which the node starts threads, regardless of the available cores.
     pub divided_for: Option<usize>,
     connections: Option<usize>,
     /// The space for its data directory: an equal share of that for all nodes.

@@ -16,9 +16,9 @@ use crate::tools::table::{bytes, millis};
 
 /// The number of pages to write, one after the other.
 const WRITES: usize = 64;
-/// Each write of a client waits for such a write on a majority of disks. Above this, the disk dominates the latency.
+/// Each client write waits for a synced write on a majority of disks. Above this time, the disk dominates the latency.
 const SLOW: Duration = Duration::from_millis(10);
-/// No disk is this fast if it keeps what it has acknowledged.
+/// A disk that syncs faster than this cannot be making its writes durable.
 const UNREAL: Duration = Duration::from_micros(4);
 
 /// The data directory, or the folder in which it will be made.

@@ -10,7 +10,7 @@ use crate::tools::discovery::{self, Answer};
 use crate::tools::etcd::settings::Plan;
 use crate::tools::etcd::urls::Url;
 
-/// The time limit until a member knows this node: `etcdctl member add` has just returned, and not all members have heard of it.
+/// How long to wait until a member knows this node. A recent `etcdctl member add` may not have reached all members yet.
 const KNOWN: Duration = Duration::from_secs(10);
 
 /// The cluster of this node, and its id there.

@@ -45,7 +45,7 @@ struct Held<'a> {
     client: &'a mut Client,
     lease: u64,
     ttl: Duration,
-    /// The lease's present term began at this time or later.
+    /// A lower bound for the time of the lease's last renewal.
     heard: Instant,
     stopped: Arc<AtomicBool>,
 }

@@ -7,13 +7,13 @@ use quorate_base::ConnId;
 /// How many connections are checked to find one that does not read.
 const CANDIDATES: usize = 256;
 
-/// Knows the largest connections to within a factor of two, so that most sends only change one number.
+/// Tracks the largest buffers to within a factor of two, so that most sends change only one number.
 #[derive(Debug)]
 pub(super) struct Unsent {
     total: usize,
-    /// If all connections together have too much, one of them has more than this.
+    /// The limit divided by the number of connections. If the total exceeds the limit, some connection exceeds this share.
     share: usize,
-    /// Connections with more than `share`, with the binary logarithm of how many times as much they have.
+    /// Connections above `share`, each with `log2(bytes / share)`.
     heavy: BTreeSet<(u32, ConnId)>,
 }
 

@@ -1,8 +1,8 @@
-//! Tests what a node knows to be decided when it starts.
+//! Tests the commit index that a node knows at startup.
 
 use super::*;
 
-/// A member that was killed once did not know what had been decided since the last election, and showed clients an empty state.
+/// Regression: a killed member forgot all commits since the last election, and showed clients an empty state.
 #[test]
 fn the_commit_index_survives_a_restart() {
     let params = Params::tiny();
@@ -12,7 +12,7 @@ fn the_commit_index_survives_a_restart() {
     rig.settle();
     let mut rig = Rig::new(rig.disk, &params);
     assert_eq!(rig.marks.commit, Index(2), "a frame of its own tells of it, though no batch came after");
-    // Never more than the disk holds.
+    // The commit index never exceeds the log on disk.
     rig.to.send(StoreIn::Decided(Index(9)));
     rig.append(1, 100);
     rig.settle();

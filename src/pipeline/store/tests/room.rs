@@ -36,7 +36,7 @@ fn log_below_the_base_does_not_call_for_a_snapshot() {
     assert_eq!(again.store.log().taken(), params.segment_bytes);
 }
 
-/// A leader whose log was full before the snapshot was finished took no writes for 25 seconds.
+/// Regression: a leader whose log filled up before the snapshot finished accepted no writes for 25 seconds.
 #[test]
 fn the_log_lasts_until_the_snapshot_is_finished() {
     write_beside_a_snapshot(0);
