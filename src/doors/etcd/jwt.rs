@@ -174,7 +174,7 @@ impl Jwt {
             Key::Pair { private, .. } => {
                 let (key, scheme) = private.as_ref()?;
                 let signed = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
-                if self.method.starts_with("ES") { plain(&signed, self.method)? } else { signed }
+                if self.method.starts_with("ES") { fixed_width(&signed, self.method)? } else { signed }
             }
         };
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signed)).into_bytes())
@@ -211,7 +211,7 @@ fn part(text: &str) -> Option<Value> {
 }
 
 /// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to the width of the curve.
-fn plain(signed: &[u8], method: &str) -> Option<Vec<u8>> {
+fn fixed_width(signed: &[u8], method: &str) -> Option<Vec<u8>> {
     let width = if method == "ES256" { 32 } else { 48 };
     let (_, mut numbers) = der::take(&mut &signed[..])?;
     let mut out = Vec::new();

@@ -2,17 +2,14 @@
 
 use quorate_base::Nanos;
 use quorate_door::{Counted, Standing};
-use quorate_observe::counters;
-use quorate_observe::{Buckets, Counter, Kind, Text};
+use quorate_observe::{Buckets, Counter, Kind, Text, counters};
 use quorate_realms::reply::Reply;
 
-use super::calls::{METHODS, Method};
-use super::grpc::code;
-use super::records::{Header, cluster_id, member_id};
-use super::session::Grpc;
-use super::status::Totals;
-use super::web::Web;
-use super::{VERSION, minor};
+use crate::codec::calls::{METHODS, Method};
+use crate::codec::grpc::code;
+use crate::codec::records::{Header, cluster_id, member_id};
+use crate::config::{VERSION, minor};
+use crate::realm::Totals;
 
 /// The label values for gRPC status codes, indexed by code.
 const CODES: [&str; 17] = [
@@ -105,33 +102,18 @@ impl Counts {
         self.limits.streams.set(self.limits.streams.read() + 1);
     }
 
-    pub fn end(&self, method: Method, code: u8) {
+    pub fn end(&self, method: Method, code: u8, took: Option<Nanos>) {
+        if let Some(took) = took {
+            self.calls[method as usize].took.record(took);
+        }
         self.calls[method as usize].ended[usize::from(code).min(CODES.len() - 1)].add(1);
         self.limits.streams.set(self.limits.streams.read().saturating_sub(1));
     }
 }
 
-impl Grpc {
-    /// Whether the stream counts as a gRPC call. Probes and other pages do not.
-    pub fn is_counted(&self, stream: u32) -> bool {
-        self.web.get(&stream).is_none_or(Web::is_call)
-    }
-
-    /// Counts a finished call. `now` is `None` if the connection has closed, in which case no latency is recorded.
-    pub fn count_end(&mut self, now: Option<Nanos>, stream: u32, code: u8) {
-        if self.is_counted(stream)
-            && let Some(call) = self.server.call(stream)
-        {
-            self.counts.end(call.method, code);
-            let took = &self.counts.calls[call.method as usize].took;
-            now.into_iter().for_each(|now| took.record(now.since(call.since)));
-        }
-    }
-}
-
 /// The node's state at the time of a scrape.
 #[derive(Debug)]
-pub struct Moment {
+pub struct Scrape {
     has_leader: bool,
     leads: bool,
     learns: bool,
@@ -147,13 +129,13 @@ pub struct Moment {
     quota: u64,
 }
 
-impl Moment {
+impl Scrape {
     /// `totals` is the realm's reply to `Query::Totals`.
-    pub fn new(standing: &Standing, applied: u64, mut totals: &[u8]) -> Moment {
+    pub fn new(standing: &Standing, applied: u64, mut totals: &[u8]) -> Scrape {
         let reply = Reply::take(&mut totals);
         let said = Totals::of(reply.map_or(&[], |reply| reply.body));
         let me = standing.me;
-        Moment {
+        Scrape {
             has_leader: standing.leader.is_some(),
             leads: standing.leader == Some(me),
             learns: standing.members.iter().any(|member| member.node == me && !member.votes),
@@ -274,18 +256,18 @@ pub fn write(text: &mut Text, lanes: &[std::sync::Arc<Counts>]) {
 
 /// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
 /// batch.
-pub fn write_house(text: &mut Text, house: &Counted) {
+pub fn write_node(text: &mut Text, node: &Counted) {
     let fsync = "Time that a batch waits for this node's disk.";
-    text.buckets("etcd_disk_wal_fsync_duration_seconds", fsync, &house.disk);
+    text.buckets("etcd_disk_wal_fsync_duration_seconds", fsync, &node.disk);
     let commit = "Time that a batch waits until it is applied.";
-    text.buckets("etcd_disk_backend_commit_duration_seconds", commit, &house.apply);
-    for (id, trip) in (0..=u8::MAX).zip(house.trips.iter()) {
+    text.buckets("etcd_disk_backend_commit_duration_seconds", commit, &node.apply);
+    for (id, trip) in (0..=u8::MAX).zip(node.trips.iter()) {
         let name = "etcd_network_peer_round_trip_time_seconds";
-        let to = format!("{:x}", member_id(cluster_id(house.cluster), id));
+        let to = format!("{:x}", member_id(cluster_id(node.cluster), id));
         let help = "Round-trip time from the leader to a member.";
         text.bounded(name, help, &[("To", &to)], std::iter::once(trip));
     }
-    let all = (house.totals)();
+    let all = (node.totals)();
     for (kind, name, help, value) in [
         (Kind::Gauge, "server_proposals_pending", "Pending writes.", all.writes_pending),
         (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", all.writes_unknown),

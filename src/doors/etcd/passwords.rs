@@ -7,24 +7,24 @@ use std::sync::{Condvar, Mutex, OnceLock};
 
 use quorate_observe::Text;
 
-use super::metrics::Moment;
+use crate::metrics::Scrape;
 
 /// A queued job, with the lane that submitted it and that lane's number for it.
 #[derive(Debug)]
 pub struct Task {
     lane: u8,
     number: u64,
-    what: What,
+    job: Job,
 }
 
 #[derive(Debug)]
-pub enum What {
+pub enum Job {
     /// Hashes a new password.
     Hash { password: Vec<u8> },
     /// Verifies a password against a stored hash.
     Check { password: Vec<u8>, hash: Vec<u8> },
     /// Renders the metrics page.
-    Page(Box<Moment>),
+    Page(Box<Scrape>),
 }
 
 /// Writes the node-wide metrics, to which a single lane has no access.
@@ -69,14 +69,14 @@ impl Passwords {
     }
 
     /// Queues a job. Returns false if the queue is full.
-    pub fn ask(&self, lane: u8, number: u64, what: What) -> bool {
+    pub fn submit(&self, lane: u8, number: u64, job: Job) -> bool {
         let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         if tasks.len() >= TASKS_MAX {
             return false;
         }
-        match what {
-            What::Page(_) => tasks.push_front(Task { lane, number, what }), // Fast, so it goes first.
-            _ => tasks.push_back(Task { lane, number, what }),
+        match job {
+            Job::Page(_) => tasks.push_front(Task { lane, number, job }), // Fast, so it goes first.
+            _ => tasks.push_back(Task { lane, number, job }),
         }
         self.wake.notify_one();
         true
@@ -106,17 +106,17 @@ impl Passwords {
         while tasks.is_empty() {
             tasks = self.wake.wait(tasks).expect("the lock is not poisoned");
         }
-        let Task { lane, number, what } = tasks.pop_front().expect("the queue is not empty");
+        let Task { lane, number, job } = tasks.pop_front().expect("the queue is not empty");
         drop(tasks);
-        let hash = match what {
-            What::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
-            What::Check { password, hash } => {
+        let hash = match job {
+            Job::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
+            Job::Check { password, hash } => {
                 let text = std::str::from_utf8(&hash).unwrap_or_default();
                 bcrypt::verify(password, text).unwrap_or(false).then_some(hash)
             }
-            What::Page(moment) => {
+            Job::Page(scrape) => {
                 let mut text = Text::default();
-                moment.write(&mut text);
+                scrape.write(&mut text);
                 self.page.get().into_iter().for_each(|page| page(&mut text));
                 Some(text.finish().into_bytes())
             }

@@ -5,14 +5,16 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
-use quorate_base::Origin;
-use quorate_base::keys;
 use quorate_base::keys::{BadConfig, Listen, Size, bad, per_address};
+use quorate_base::{Origin, keys};
 use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Worker};
 use quorate_realms::kv::ops::{Allowance, Keep};
 
-use super::metrics::{self, Counts};
-use super::{CALLS, Config, Etcd, Jwt, Passwords, TokenOptions};
+use crate::config::{CALLS, Config};
+use crate::jwt::{Jwt, Options as TokenOptions};
+use crate::metrics::{self, Counts};
+use crate::passwords::Passwords;
+use crate::state::lane::Etcd;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
@@ -152,12 +154,12 @@ impl quorate_door::Server for Server {
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
-    fn count(&self, house: &Arc<Counted>) {
-        let (house, lanes) = (house.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
+    fn count(&self, node: &Arc<Counted>) {
+        let (node, lanes) = (node.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
         self.passwords.show(Box::new(move |text| {
-            (house.process)(text);
+            (node.process)(text);
             metrics::write(text, &lanes);
-            metrics::write_house(text, &house);
+            metrics::write_node(text, &node);
         }));
     }
 

@@ -1,0 +1,308 @@
+//! The gRPC methods of this door, and the parser of request headers.
+
+use quorate_base::Nanos;
+use quorate_wire::server::Head;
+
+use crate::codec::grpc::{BAD_VERSION, Refusal, code, refusal};
+use crate::codec::http1::HttpRequest;
+
+macro_rules! calls {
+    ($($service:literal { $($Call:ident $name:literal)* })*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Method { $($($Call,)*)* }
+
+        impl Method {
+            /// Finds a method by linear search. The most frequent methods are listed first.
+            fn of(path: &[u8]) -> Option<Method> {
+                $($(if path == concat!("/", $service, "/", $name).as_bytes() {
+                    return Some(Method::$Call);
+                })*)*
+                None
+            }
+        }
+
+        const SERVICES: &[&str] = &[$($service),*];
+
+        /// Every method with its service and name, in the order of the enum.
+        pub const METHODS: &[(Method, &str, &str)] = &[$($((Method::$Call, $service, $name),)*)*];
+    };
+}
+
+calls! {
+    "etcdserverpb.KV" { Put "Put" Range "Range" Txn "Txn" DeleteRange "DeleteRange" Compact "Compact" RangeStream "RangeStream" }
+    "etcdserverpb.Watch" { Watch "Watch" }
+    "etcdserverpb.Lease" {
+        KeepAlive "LeaseKeepAlive" Grant "LeaseGrant" Revoke "LeaseRevoke" TimeToLive "LeaseTimeToLive" Leases "LeaseLeases"
+    }
+    "v3lockpb.Lock" { Lock "Lock" Unlock "Unlock" }
+    "v3electionpb.Election" {
+        Campaign "Campaign" Proclaim "Proclaim" Leader "Leader" Observe "Observe" Resign "Resign"
+    }
+    "etcdserverpb.Cluster" {
+        MemberList "MemberList" MemberAdd "MemberAdd" MemberRemove "MemberRemove" MemberUpdate "MemberUpdate"
+        MemberPromote "MemberPromote"
+    }
+    "etcdserverpb.Maintenance" { Status "Status" Alarm "Alarm" Defragment "Defragment" Hash "Hash" HashKv "HashKV"
+        Snapshot "Snapshot" Downgrade "Downgrade" MoveLeader "MoveLeader" }
+    "etcdserverpb.Auth" {
+        AuthEnable "AuthEnable" AuthDisable "AuthDisable" AuthStatus "AuthStatus" Authenticate "Authenticate"
+        UserAdd "UserAdd" UserGet "UserGet" UserList "UserList" UserDelete "UserDelete"
+        UserChangePassword "UserChangePassword" UserGrantRole "UserGrantRole" UserRevokeRole "UserRevokeRole"
+        RoleAdd "RoleAdd" RoleGet "RoleGet" RoleList "RoleList" RoleDelete "RoleDelete"
+        RoleGrantPermission "RoleGrantPermission" RoleRevokePermission "RoleRevokePermission"
+    }
+    "grpc.health.v1.Health" { Health "Check" HealthWatch "Watch" HealthList "List" }
+}
+
+impl Method {
+    /// Whether the method is a bidirectional stream.
+    pub fn is_stream(self) -> bool {
+        matches!(self, Method::Watch | Method::KeepAlive)
+    }
+
+    /// Whether the method streams responses to a single request.
+    pub fn is_poured(self) -> bool {
+        matches!(self, Method::Observe | Method::RangeStream | Method::Snapshot | Method::HealthWatch)
+    }
+
+    /// Whether the method is exempt from the server's request timeout.
+    pub fn is_patient(self) -> bool {
+        self.is_stream() || self.is_poured() || matches!(self, Method::Lock | Method::Campaign)
+    }
+
+    /// Whether the method is allowed without authentication.
+    pub fn is_open(self) -> bool {
+        matches!(self, Method::Authenticate | Method::AuthStatus)
+            || matches!(self, Method::Health | Method::HealthWatch | Method::HealthList)
+    }
+
+    /// Whether the method changes the membership or the leader.
+    pub fn is_of_members(self) -> bool {
+        use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, MoveLeader};
+        matches!(self, MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader)
+    }
+
+    /// Whether this node can respond without the other members.
+    pub fn is_local(self) -> bool {
+        matches!(self, Method::Health | Method::HealthWatch | Method::HealthList | Method::Status)
+    }
+}
+
+/// The request headers that this door uses.
+#[derive(Debug, Default)]
+pub struct Request {
+    pub method: Option<Method>,
+    /// The path, kept only if the method is unknown.
+    path: Vec<u8>,
+    /// The HTTP method, unless it is POST.
+    verb: Option<Vec<u8>>,
+    pub is_grpc: bool,
+    pub timeout: Option<Nanos>,
+    pub has_leader: bool,
+    /// Whether the client may compress messages with gzip.
+    pub is_packed: bool,
+    pub token: Option<Vec<u8>>,
+    /// The `Origin` header.
+    origin: Option<Vec<u8>>,
+    /// The error for the first invalid header.
+    fault: Option<Box<Fault>>,
+}
+
+/// An error in the request headers: an HTTP status and a gRPC status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault {
+    pub status: u16,
+    pub refused: Refusal,
+}
+
+fn quoted(value: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(value))
+}
+
+impl Head for Request {
+    fn take(&mut self, name: &[u8], value: &[u8]) {
+        match name {
+            b":path" => {
+                self.method = Method::of(value);
+                if self.method.is_none() {
+                    self.path = value.to_vec();
+                }
+            }
+            b":method" => self.verb = (value != b"POST").then(|| value.to_vec()),
+            b"content-type" => {
+                let kind = value.strip_prefix(b"application/grpc");
+                self.is_grpc = kind.is_some_and(|kind| matches!(kind.first(), None | Some(b'+' | b';')));
+                if !self.is_grpc {
+                    self.reject(415, bad_type(value));
+                }
+            }
+            b"grpc-timeout" => {
+                self.timeout = timeout(value);
+                if self.timeout.is_none() {
+                    let text = format!("malformed grpc-timeout: {}", quoted(value));
+                    self.reject(400, refusal(code::INTERNAL, text));
+                }
+            }
+            b"grpc-encoding" => match value {
+                b"gzip" => self.is_packed = true,
+                b"identity" | b"" => {}
+                _ => {
+                    let text =
+                        format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(value));
+                    self.reject(200, refusal(code::UNIMPLEMENTED, text));
+                }
+            },
+            b"hasleader" => self.has_leader = value == b"true",
+            b"token" | b"authorization" => {
+                self.token = Some(bare(value).to_vec()).filter(|token| !token.is_empty());
+            }
+            b"origin" => self.origin = Some(value.to_vec()),
+            b"client-api-version" if std::str::from_utf8(value).is_err() => self.reject(200, BAD_VERSION),
+            _ => {}
+        }
+    }
+}
+
+/// Strips the optional `Bearer ` prefix from a token.
+fn bare(value: &[u8]) -> &[u8] {
+    value.strip_prefix(b"Bearer ").unwrap_or(value)
+}
+
+fn bad_type(value: &[u8]) -> Refusal {
+    refusal(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quoted(value)))
+}
+
+impl Request {
+    /// The headers of a call that arrived through the JSON gateway.
+    pub fn of_gateway(method: Method, token: Option<Vec<u8>>) -> Request {
+        let bare = token.map(|token| bare(&token).to_vec());
+        Request { method: Some(method), is_grpc: true, token: bare, ..Request::default() }
+    }
+
+    /// Converts to a plain HTTP request if neither the content type nor the path belongs to gRPC.
+    pub fn as_http(&mut self) -> Option<HttpRequest> {
+        if self.is_grpc || self.method.is_some() {
+            return None;
+        }
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Some(HttpRequest {
+            verb: text(self.verb.as_deref().unwrap_or(b"POST")),
+            target: text(&self.path),
+            origin: self.origin.as_deref().map(text),
+            token: self.token.take(),
+            ..HttpRequest::default()
+        })
+    }
+
+    fn reject(&mut self, status: u16, refused: Refusal) {
+        self.fault.get_or_insert_with(|| Box::new(Fault { status, refused }));
+    }
+
+    /// Returns the error if the headers alone make the call fail.
+    pub fn fault(&mut self) -> Option<Fault> {
+        let fault = self.fault.take().map(|fault| *fault);
+        let untyped = || (!self.is_grpc).then(|| Fault { status: 415, refused: bad_type(b"") });
+        let unknown = || self.method.is_none().then(|| Fault { status: 200, refused: self.unknown() });
+        let odd = || {
+            let text = "Received a HEADERS frame with :method";
+            let text = format!("{text} {} which should be POST", quoted(self.verb.as_ref()?));
+            Some(Fault { status: 405, refused: refusal(code::INTERNAL, text) })
+        };
+        let late = || {
+            let refused = refusal(code::DEADLINE_EXCEEDED, "context deadline exceeded");
+            (self.timeout == Some(Nanos(0))).then_some(Fault { status: 200, refused })
+        };
+        fault.or_else(untyped).or_else(odd).or_else(unknown).or_else(late)
+    }
+
+    /// The error for an unknown method or service.
+    fn unknown(&self) -> Refusal {
+        let path = String::from_utf8_lossy(&self.path);
+        let parts = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'));
+        let text = match parts {
+            None => format!("malformed method name: {path:?}"),
+            Some((service, method)) if SERVICES.contains(&service) => {
+                format!("unknown method {method} for service {service}")
+            }
+            Some((service, _)) => format!("unknown service {service}"),
+        };
+        refusal(code::UNIMPLEMENTED, text)
+    }
+}
+
+/// Parses a `grpc-timeout`: up to eight digits and a unit.
+fn timeout(text: &[u8]) -> Option<Nanos> {
+    let (unit, digits) = text.split_last()?;
+    let digits = Some(digits).filter(|digits| digits.len() <= 8 && digits.iter().all(u8::is_ascii_digit))?;
+    let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    let nanos = match unit {
+        b'H' => 3_600_000_000_000,
+        b'M' => 60_000_000_000,
+        b'S' => 1_000_000_000,
+        b'm' => 1_000_000,
+        b'u' => 1_000,
+        b'n' => 1,
+        _ => return None,
+    };
+    Some(Nanos(number.saturating_mul(nanos)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_are_understood() {
+        let mut request = Request::default();
+        for (name, value) in [
+            (":path", "/etcdserverpb.KV/Put"),
+            ("content-type", "application/grpc+proto"),
+            ("grpc-timeout", "4999m"),
+            ("hasleader", "true"),
+        ] {
+            request.take(name.as_bytes(), value.as_bytes());
+        }
+        assert_eq!((request.method, request.is_grpc, request.has_leader), (Some(Method::Put), true, true));
+        assert_eq!(request.timeout, Some(Nanos::from_millis(4999)));
+        assert_eq!((timeout(b"12"), timeout(b""), timeout(b"x1S")), (None, None, None));
+        assert_eq!(request.fault(), None);
+    }
+
+    #[test]
+    fn invalid_requests_get_the_errors_of_grpc_go() {
+        let told = |name: &str, value: &str| {
+            let mut request = Request::default();
+            request.take(b":path", b"/etcdserverpb.KV/Put");
+            request.take(b"content-type", b"application/grpc");
+            request.take(name.as_bytes(), value.as_bytes());
+            let Fault { status, refused } = request.fault().unwrap();
+            (status, refused.code, refused.text.into_owned())
+        };
+        for (name, value, status, code, text) in [
+            (":path", "/etcdserverpb.KV/Putt", 200, 12, "unknown method Putt for service etcdserverpb.KV"),
+            (":path", "/a.B/C", 200, 12, "unknown service a.B"),
+            (":path", "/nothing", 200, 12, "malformed method name: \"/nothing\""),
+            (":method", "GET", 405, 13, "Received a HEADERS frame with :method \"GET\" which should be POST"),
+            (
+                "content-type",
+                "application/grpcx",
+                415,
+                3,
+                "invalid gRPC request content-type \"application/grpcx\"",
+            ),
+            ("grpc-timeout", "0S", 200, 4, "context deadline exceeded"),
+            ("grpc-timeout", "xx", 400, 13, "malformed grpc-timeout: \"xx\""),
+            (
+                "grpc-encoding",
+                "deflate",
+                200,
+                12,
+                "grpc: Decompressor is not installed for grpc-encoding \"deflate\"",
+            ),
+        ] {
+            assert_eq!(told(name, value), (status, code, text.into()));
+        }
+        let mut untyped = Request { method: Some(Method::Put), ..Request::default() };
+        assert_eq!(untyped.fault().unwrap().status, 415);
+    }
+}

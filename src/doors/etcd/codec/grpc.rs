@@ -1,0 +1,270 @@
+//! gRPC message framing, status codes and etcd's error texts.
+
+use std::borrow::Cow;
+
+use quorate_realms::reply::Status;
+use quorate_wire::hpack;
+
+/// The headers of every response: `:status 200` and `content-type: application/grpc`.
+pub const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
+/// `grpc-status: 0`.
+pub const DONE: &[u8] = b"\x00\x0bgrpc-status\x010";
+
+/// The size of a message prefix: a compression flag and a length.
+pub const PREFIX: usize = 5;
+
+/// gRPC status codes.
+pub mod code {
+    pub const OK: u8 = 0;
+    pub const CANCELED: u8 = 1;
+    pub const UNKNOWN: u8 = 2;
+    pub const INVALID_ARGUMENT: u8 = 3;
+    pub const DEADLINE_EXCEEDED: u8 = 4;
+    pub const NOT_FOUND: u8 = 5;
+    pub const PERMISSION_DENIED: u8 = 7;
+    pub const RESOURCE_EXHAUSTED: u8 = 8;
+    pub const FAILED_PRECONDITION: u8 = 9;
+    pub const OUT_OF_RANGE: u8 = 11;
+    pub const UNIMPLEMENTED: u8 = 12;
+    pub const INTERNAL: u8 = 13;
+    pub const UNAVAILABLE: u8 = 14;
+    pub const DATA_LOSS: u8 = 15;
+    pub const UNAUTHENTICATED: u8 = 16;
+}
+
+/// The status of a failed call. Clients compare the text byte by byte.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: u8,
+    pub text: Cow<'static, str>,
+}
+
+pub fn refusal(code: u8, text: impl Into<Cow<'static, str>>) -> Refusal {
+    Refusal { code, text: text.into() }
+}
+
+macro_rules! refusals {
+    ($($name:ident $code:ident $text:literal)*) => {
+        $(pub const $name: Refusal =
+            Refusal { code: code::$code, text: Cow::Borrowed(concat!("etcdserver: ", $text)) };)*
+    };
+}
+
+refusals! {
+    EMPTY_KEY INVALID_ARGUMENT "key is not provided"
+    KEY_NOT_FOUND INVALID_ARGUMENT "key not found"
+    VALUE_PROVIDED INVALID_ARGUMENT "value is provided"
+    LEASE_PROVIDED INVALID_ARGUMENT "lease is provided"
+    TOO_MANY_OPS INVALID_ARGUMENT "too many operations in txn request"
+    DUPLICATE_KEY INVALID_ARGUMENT "duplicate key given in txn request"
+    BAD_VERSION INVALID_ARGUMENT "invalid client api version"
+    BAD_SORT INVALID_ARGUMENT "invalid sort option"
+    TOO_LARGE INVALID_ARGUMENT "request is too large"
+    COMPACTED OUT_OF_RANGE "mvcc: required revision has been compacted"
+    FUTURE OUT_OF_RANGE "mvcc: required revision is a future revision"
+    LEASE_TOO_LONG OUT_OF_RANGE "too large lease TTL"
+    NO_SPACE RESOURCE_EXHAUSTED "mvcc: database space exceeded"
+    LEASE_NOT_FOUND NOT_FOUND "requested lease not found"
+    LEASE_EXISTS FAILED_PRECONDITION "lease already exists"
+    AUTH_OFF FAILED_PRECONDITION "authentication is not enabled"
+    AUTH_FAILED INVALID_ARGUMENT "authentication failed, invalid user ID or password"
+    BAD_AUTH INVALID_ARGUMENT "invalid auth management"
+    AUTH_OLD INVALID_ARGUMENT "revision of auth store is old"
+    BAD_TOKEN UNAUTHENTICATED "invalid auth token"
+    DENIED PERMISSION_DENIED "permission denied"
+    USER_EMPTY INVALID_ARGUMENT "user name is empty"
+    USER_EXISTS FAILED_PRECONDITION "user name already exists"
+    USER_NOT_FOUND FAILED_PRECONDITION "user name not found"
+    ROLE_EMPTY INVALID_ARGUMENT "role name is empty"
+    ROLE_EXISTS FAILED_PRECONDITION "role name already exists"
+    ROLE_NOT_FOUND FAILED_PRECONDITION "role name not found"
+    ROLE_NOT_GRANTED FAILED_PRECONDITION "role is not granted to the user"
+    NO_PERMISSION INVALID_ARGUMENT "permission not given"
+    PERMISSION_NOT_GRANTED FAILED_PRECONDITION "permission is not granted to the role"
+    NO_ROOT_USER FAILED_PRECONDITION "root user does not exist"
+    NO_ROOT_ROLE FAILED_PRECONDITION "root user does not have root role"
+    BAD_URLS INVALID_ARGUMENT "given member URLs are invalid"
+    NO_MEMBER NOT_FOUND "member not found"
+    MEMBER_EXISTS FAILED_PRECONDITION "member ID already exist"
+    URL_EXISTS FAILED_PRECONDITION "Peer URLs already exists"
+    NOT_STARTED FAILED_PRECONDITION "re-configuration failed due to not enough started members"
+    NOT_A_LEARNER FAILED_PRECONDITION "can only promote a learner member"
+    LEARNER_LAGS FAILED_PRECONDITION "can only promote a learner member which is in sync with leader"
+    TOO_MANY_LEARNERS FAILED_PRECONDITION "too many learner members in cluster"
+    NOT_LEADER FAILED_PRECONDITION "not leader"
+    BAD_TRANSFEREE FAILED_PRECONDITION "bad leader transferee"
+    STILL_LEADS UNKNOWN "request timed out, leader transfer took too long"
+    CORRUPT DATA_LOSS "corrupt cluster"
+    BAD_TARGET INVALID_ARGUMENT "invalid downgrade target version"
+    BAD_TARGET_FORMAT INVALID_ARGUMENT "wrong downgrade target version format"
+    DOWNGRADING FAILED_PRECONDITION "cluster has a downgrade job in progress"
+    NO_LEADER UNAVAILABLE "no leader"
+    TIMED_OUT UNAVAILABLE "request timed out"
+}
+
+/// The error for a gateway request with a client certificate, which does not authenticate such requests.
+pub const NAME_IGNORED: Refusal = Refusal {
+    code: code::INVALID_ARGUMENT,
+    text: Cow::Borrowed(
+        "CommonName of client sending a request against gateway will be ignored and not used as expected",
+    ),
+};
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Refusal {
+        match status {
+            Status::KeyLength => EMPTY_KEY, // The door rejects overlong keys before the realm sees them.
+            Status::KeyNotFound => KEY_NOT_FOUND,
+            Status::ValueGiven => VALUE_PROVIDED,
+            Status::LeaseGiven => LEASE_PROVIDED,
+            Status::TooManyOps => TOO_MANY_OPS,
+            Status::DuplicateKey => DUPLICATE_KEY,
+            Status::Compacted => COMPACTED,
+            Status::FutureRevision => FUTURE,
+            Status::NoSpace | Status::DiskFull => NO_SPACE,
+            Status::LeaseNotFound => LEASE_NOT_FOUND,
+            Status::LeaseExists => LEASE_EXISTS,
+            Status::LeaseTooLong => LEASE_TOO_LONG,
+            Status::RangeTooLarge => TOO_LARGE,
+            Status::AuthOff => AUTH_OFF,
+            Status::AuthFailed => AUTH_FAILED,
+            Status::BadAuth => BAD_AUTH,
+            Status::BadToken => BAD_TOKEN,
+            Status::Denied => DENIED,
+            Status::UserEmpty => USER_EMPTY,
+            Status::UserExists => USER_EXISTS,
+            Status::UserNotFound => USER_NOT_FOUND,
+            Status::RoleEmpty => ROLE_EMPTY,
+            Status::RoleExists => ROLE_EXISTS,
+            Status::RoleNotFound => ROLE_NOT_FOUND,
+            Status::RoleNotGranted => ROLE_NOT_GRANTED,
+            Status::NoPermission => NO_PERMISSION,
+            Status::PermissionNotGranted => PERMISSION_NOT_GRANTED,
+            Status::NoRootUser => NO_ROOT_USER,
+            Status::NoRootRole => NO_ROOT_ROLE,
+            Status::Corrupt => CORRUPT,
+            Status::Downgrading => DOWNGRADING,
+            other => refusal(code::INTERNAL, other.to_string()),
+        }
+    }
+}
+
+impl Refusal {
+    /// Formats the error as the cancel reason of a watch. Clients look for the code in this text.
+    pub fn in_full(&self) -> String {
+        let name = match self.code {
+            code::INVALID_ARGUMENT => "InvalidArgument",
+            code::PERMISSION_DENIED => "PermissionDenied",
+            code::UNAUTHENTICATED => "Unauthenticated",
+            _ => "Unavailable",
+        };
+        format!("rpc error: code = {name} desc = {}", self.text)
+    }
+
+    /// The HTTP status that the gateway returns for this error.
+    pub fn http_status(&self) -> u16 {
+        match self.code {
+            code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::OUT_OF_RANGE => 400,
+            code::UNAUTHENTICATED => 401,
+            code::PERMISSION_DENIED => 403,
+            code::NOT_FOUND => 404,
+            code::RESOURCE_EXHAUSTED => 429,
+            code::UNIMPLEMENTED => 501,
+            code::UNAVAILABLE => 503,
+            code::DEADLINE_EXCEEDED => 504,
+            _ => 500,
+        }
+    }
+
+    /// Encodes the trailers of a failed call. `begun` is true if the response headers have been sent.
+    pub fn trailers(&self, begun: bool) -> Vec<u8> {
+        self.append_to(if begun { Vec::new() } else { HEADERS.to_vec() })
+    }
+
+    /// Encodes the response to a request with invalid headers, with the given HTTP status.
+    pub fn headers(&self, status: u16) -> Vec<u8> {
+        let mut block = Vec::new();
+        hpack::put(&mut block, (8, b":status"), status.to_string().as_bytes());
+        hpack::put(&mut block, (31, b"content-type"), b"application/grpc");
+        self.append_to(block)
+    }
+
+    fn append_to(&self, mut block: Vec<u8>) -> Vec<u8> {
+        hpack::put(&mut block, (0, b"grpc-status"), self.code.to_string().as_bytes());
+        let mut text = Vec::new();
+        for byte in self.text.bytes() {
+            match byte {
+                b'%' | ..b' ' | b'~'.. => text.extend_from_slice(format!("%{byte:02X}").as_bytes()),
+                _ => text.push(byte),
+            }
+        }
+        hpack::put(&mut block, (0, b"grpc-message"), &text);
+        block
+    }
+}
+
+/// Appends a message prefix, followed by the bytes that `write` appends.
+pub fn put(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend_from_slice(&[0; PREFIX]);
+    write(out);
+    let length = (out.len() - start - PREFIX) as u32;
+    out[start + 1..start + PREFIX].copy_from_slice(&length.to_be_bytes());
+}
+
+/// The result of reading one message from a stream.
+pub enum Front<'a> {
+    /// The message is incomplete and needs at least this many bytes in total.
+    Part(usize),
+    /// A complete message and its compression flag (0 if uncompressed).
+    Whole(u8, &'a [u8]),
+}
+
+pub fn take<'a>(input: &mut &'a [u8]) -> Front<'a> {
+    let Some((&[packed, a, b, c, d], rest)) = input.split_first_chunk::<PREFIX>() else {
+        return Front::Part(PREFIX);
+    };
+    let length = u32::from_be_bytes([a, b, c, d]) as usize;
+    match rest.split_at_checked(length) {
+        None => Front::Part(PREFIX + length),
+        Some((message, rest)) => {
+            *input = rest;
+            Front::Whole(packed, message)
+        }
+    }
+}
+
+/// Decompresses a message to at most `max` bytes. `is_gzip` is true if the request headers declared gzip.
+pub fn unpack(packed: u8, is_gzip: bool, message: &[u8], max: usize) -> Result<Vec<u8>, Refusal> {
+    use std::io::Read;
+    if packed != 1 {
+        return Err(refusal(code::INTERNAL, format!("grpc: received unexpected payload format {packed}")));
+    }
+    if !is_gzip {
+        let text = "grpc: compressed flag set with identity or empty encoding";
+        return Err(refusal(code::INTERNAL, text));
+    }
+    let mut out = Vec::new();
+    let read = flate2::read::GzDecoder::new(message).take(max as u64 + 1).read_to_end(&mut out);
+    match read {
+        Ok(length) if length <= max => Ok(out),
+        Ok(_) => {
+            let text = format!("grpc: received message after decompression larger than max {max}");
+            Err(refusal(code::RESOURCE_EXHAUSTED, text))
+        }
+        Err(why) => Err(refusal(code::INTERNAL, format!("grpc: failed to decompress the message: {why}"))),
+    }
+}
+
+/// The error for a message that does not parse.
+pub fn no_message(is_stream: bool, why: &str) -> Refusal {
+    let what =
+        if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
+    refusal(code::INTERNAL, format!("grpc: {what}: {why}"))
+}
+
+/// The error for a stream that ends with a missing or truncated message, of which `left` bytes have arrived.
+pub fn too_short(is_stream: bool, left: usize) -> Refusal {
+    let text = if left < PREFIX && !is_stream { "EOF" } else { "unexpected EOF" };
+    refusal(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)
+}

@@ -1,0 +1,226 @@
+//! HTTP/1.1 on the gRPC port: reads requests, writes responses and upgrades to WebSocket.
+
+use quorate_wire::chunks::{self, Chunk, take_chunk};
+use quorate_wire::http1::{HEAD_MAX, HEADERS_MAX, Headers};
+use quorate_wire::websocket::{self, Socket, reason};
+
+/// The maximum body size: enough for the largest message in base64, plus its JSON.
+pub const BODY_MAX: usize = 4 << 20;
+
+/// The state of an HTTP/1.1 connection, which serves one request at a time.
+#[derive(Default)]
+pub struct Http1 {
+    /// Whether to close the connection after the response.
+    closes: bool,
+    /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
+    is_old: bool,
+    /// A request whose body comes in chunks, as far as it has come.
+    growing: Option<Box<HttpRequest>>,
+    /// The body was asked for by a client that waits for that.
+    invited: bool,
+    /// Set after an upgrade to WebSocket. The connection then carries the messages of one call.
+    pub socket: Option<Socket>,
+    /// Whether the current response is chunked.
+    in_chunks: bool,
+}
+
+/// An HTTP/1.1 or HTTP/2 request that is not gRPC.
+#[derive(Debug, Default)]
+pub struct HttpRequest {
+    pub verb: String,
+    pub target: String,
+    pub token: Option<Vec<u8>>,
+    /// The `Origin` header.
+    pub origin: Option<String>,
+    /// The `Host` header of an HTTP/1.1 request, for the check against DNS rebinding.
+    pub host: Option<String>,
+    pub body: Vec<u8>,
+}
+
+/// The result of reading one request.
+pub enum Front {
+    /// The request is incomplete and needs at least this many bytes of input.
+    Need(usize),
+    Whole(HttpRequest),
+    /// The request is invalid and the connection must close. Holds the status and the error text.
+    Bad(u16, &'static str),
+}
+
+impl Http1 {
+    /// Takes a request off the front of `input`.
+    pub fn take(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Front {
+        if self.growing.is_some() {
+            return self.grow(input);
+        }
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        let head = match request.parse(input) {
+            Ok(httparse::Status::Complete(head)) => head,
+            Ok(httparse::Status::Partial) if input.len() < HEAD_MAX => return Front::Need(input.len() + 1),
+            Ok(_) | Err(httparse::Error::TooManyHeaders) => {
+                return Front::Bad(431, "more headers than are taken\n");
+            }
+            Err(_) => return Front::Bad(400, "this is neither gRPC nor HTTP\n"),
+        };
+        let said = Headers(request.headers);
+        let Some((length, in_chunks)) = said.body() else {
+            return Front::Bad(400, "the body's length cannot be known\n");
+        };
+        if length > BODY_MAX {
+            return Front::Bad(413, "a body has at most 4 MiB\n");
+        }
+        let body = input.get(head..head + length);
+        if (in_chunks || body.is_none()) && said.has("expect", "100-continue") && !self.invited {
+            self.invited = true;
+            out.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+        }
+        let Some(body) = body else { return Front::Need(head + length) };
+        self.is_old = request.version == Some(0);
+        (self.invited, self.in_chunks, self.closes) = (false, false, said.closes(self.is_old));
+        let text = |name| said.all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        let mut asked = HttpRequest {
+            verb: request.method.unwrap_or_default().into(),
+            target: request.path.unwrap_or_default().into(),
+            token: Some(said.first("authorization").to_vec()).filter(|token| !token.is_empty()),
+            origin: text("origin"),
+            host: text("host"),
+            body: body.to_vec(),
+        };
+        if said.has("upgrade", "websocket") && asked.target.starts_with("/v3/") {
+            let Some(token) = upgrade(said, out) else {
+                return Front::Bad(400, "a WebSocket handshake needs a key and version 13\n");
+            };
+            self.socket = Some(Socket::default());
+            (asked.verb, asked.token) = ("POST".into(), token.or(asked.token));
+        }
+        *input = &input[head + length..];
+        if in_chunks {
+            self.growing = Some(Box::new(asked));
+            return self.grow(input);
+        }
+        Front::Whole(asked)
+    }
+
+    fn grow(&mut self, input: &mut &[u8]) -> Front {
+        loop {
+            let Some(asked) = &mut self.growing else { return Front::Need(input.len() + 1) };
+            match take_chunk(input, BODY_MAX - asked.body.len()) {
+                Ok(Chunk::Need(bytes)) => return Front::Need(bytes),
+                Ok(Chunk::Bytes(bytes)) => asked.body.extend_from_slice(bytes),
+                Ok(Chunk::Last) => return Front::Whole(*self.growing.take().expect("just seen")),
+                Err(_) => return Front::Bad(400, "the body's chunks are broken, or hold more than 4 MiB\n"),
+            }
+        }
+    }
+
+    /// Writes a response head. `length` is `None` for a streamed body. `headers` are additional headers.
+    pub fn begin(
+        &mut self,
+        out: &mut Vec<u8>,
+        status: u16,
+        kind: &str,
+        length: Option<usize>,
+        headers: &[(&str, String)],
+    ) {
+        if self.socket.is_some() {
+            return;
+        }
+        self.in_chunks = length.is_none() && !self.is_old;
+        self.closes |= length.is_none() && self.is_old;
+        let head = format!("HTTP/1.1 {status} {}\r\nContent-Type: {kind}\r\n", name(status));
+        out.extend_from_slice(head.as_bytes());
+        match length {
+            Some(length) => out.extend_from_slice(format!("Content-Length: {length}\r\n").as_bytes()),
+            None if self.in_chunks => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
+            None => {}
+        }
+        match (self.closes, self.is_old) {
+            (true, _) => out.extend_from_slice(b"Connection: close\r\n"),
+            (false, true) => out.extend_from_slice(b"Connection: keep-alive\r\n"),
+            (false, false) => {}
+        }
+        headers
+            .iter()
+            .for_each(|(name, value)| out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes()));
+        out.extend_from_slice(b"\r\n");
+    }
+
+    /// Responds to an invalid request. The connection must close, because the start of the next request is unknown.
+    pub fn refuse(&mut self, out: &mut Vec<u8>, status: u16, kind: &str, text: &str) {
+        self.closes = true;
+        self.begin(out, status, kind, Some(text.len()), &[]);
+        self.part(out, text.as_bytes());
+    }
+
+    pub fn part(&self, out: &mut Vec<u8>, text: &[u8]) {
+        match (&self.socket, self.in_chunks) {
+            (Some(_), _) => websocket::put_text(out, text.trim_ascii_end()),
+            (None, true) => chunks::put_chunk(out, text),
+            (None, false) => out.extend_from_slice(text),
+        }
+    }
+
+    /// Ends the response. Returns true if the connection must close.
+    pub fn end(&mut self, out: &mut Vec<u8>) -> bool {
+        match (&self.socket, self.in_chunks) {
+            (Some(_), _) => websocket::put_close(out, reason::NORMAL, b""),
+            (None, true) => out.extend_from_slice(chunks::END),
+            (None, false) => {}
+        }
+        self.closes || self.socket.is_some()
+    }
+}
+
+/// The CORS headers that allow `origin`, or none if it is empty.
+pub fn cors_headers(origin: String) -> Vec<(&'static str, String)> {
+    if origin.is_empty() {
+        return Vec::new();
+    }
+    vec![
+        ("Access-Control-Allow-Origin", origin),
+        ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE".into()),
+        ("Access-Control-Allow-Headers", "accept, content-type, authorization".into()),
+    ]
+}
+
+/// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
+/// the only header in which a browser can send one.
+fn upgrade(said: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
+    let key = said.first("sec-websocket-key");
+    if key.is_empty() || !said.has("connection", "upgrade") || !said.has("sec-websocket-version", "13") {
+        return None;
+    }
+    let protocols = said.first("sec-websocket-protocol");
+    let token = protocols.strip_prefix(b"Bearer,").map(|token| token.trim_ascii().to_vec());
+    let protocol = if token.is_some() { "Sec-WebSocket-Protocol: Bearer\r\n" } else { "" };
+    let head = format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Accept: {}\r\n{protocol}\r\n",
+        websocket::accept(key)
+    );
+    out.extend_from_slice(head.as_bytes());
+    Some(token)
+}
+
+fn name(status: u16) -> &'static str {
+    match status {
+        200 => "OK",
+        201 => "Created",
+        400 => "Bad Request",
+        401 => "Unauthorized",
+        403 => "Forbidden",
+        404 => "Not Found",
+        405 => "Method Not Allowed",
+        409 => "Conflict",
+        412 => "Precondition Failed",
+        413 => "Content Too Large",
+        421 => "Misdirected Request",
+        429 => "Too Many Requests",
+        431 => "Request Header Fields Too Large",
+        499 => "Client Closed Request",
+        501 => "Not Implemented",
+        503 => "Service Unavailable",
+        504 => "Gateway Timeout",
+        _ => "Internal Server Error",
+    }
+}

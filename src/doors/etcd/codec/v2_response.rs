@@ -1,0 +1,159 @@
+//! Encodes the JSON responses of the v2 API.
+
+use std::fmt::Write;
+
+use quorate_base::date;
+use quorate_door::Standing;
+use quorate_realms::Member;
+use quorate_realms::core::Announced;
+use quorate_realms::v2::Counts;
+use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, Shape, below};
+use serde_json::{Value, json};
+
+use crate::codec::records::{Header, member_id};
+
+/// A v2 error.
+#[derive(Debug, PartialEq, Eq)]
+pub struct V2Error {
+    pub code: u16,
+    pub cause: String,
+    pub index: u64,
+}
+
+impl V2Error {
+    /// An error that the door detects itself, and which therefore has no index.
+    pub fn new(code: u16, cause: impl Into<String>) -> V2Error {
+        V2Error { code, cause: cause.into(), index: 0 }
+    }
+
+    pub fn status(&self) -> u16 {
+        match self.code {
+            100 => 404,
+            101 | 105 => 412,
+            102 | 108 => 403,
+            110 => 401,
+            300 | 301 => 500,
+            _ => 400,
+        }
+    }
+
+    pub fn text(&self) -> String {
+        let message = match self.code {
+            100 => "Key not found",
+            101 => "Compare failed",
+            102 => "Not a file",
+            104 => "Not a directory",
+            105 => "Key already exists",
+            107 => "Root is read only",
+            108 => "Directory not empty",
+            201 => "PrevValue is Required in POST form",
+            202 => "The given TTL in POST form is not a number",
+            203 => "The given index in POST form is not a number",
+            209 => "Invalid field",
+            210 => "Invalid POST form",
+            211 => "Value provided on refresh",
+            212 => "A TTL must be provided on refresh",
+            401 => "The event in requested index is outdated and cleared",
+            _ => "Raft Internal Error",
+        };
+        let mut all = json!({ "errorCode": self.code, "message": message, "index": self.index });
+        if !self.cause.is_empty() {
+            all["cause"] = json!(self.cause);
+        }
+        format!("{all}\n")
+    }
+}
+
+/// Encodes an event. With `is_terse`, the event of a write omits its nodes.
+pub fn event(event: &Event<'_>, is_terse: bool) -> String {
+    let name = ACTIONS[event.action as usize].1;
+    let writes = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::Swap);
+    let mut out = format!("{{\"action\":\"{name}\"");
+    if event.action == Action::Get {
+        out.push_str(",\"node\":");
+        tree(&mut out, event);
+    } else if !(writes && is_terse) {
+        for ((path, found), name) in event.nodes().zip(["node", "prevNode"]) {
+            let _ = write!(out, ",\"{name}\":");
+            node(&mut out, path, &found, event.now);
+            out.push('}');
+        }
+    }
+    out.push_str("}\n");
+    out
+}
+
+/// Encodes a node with its descendants. The event lists them in preorder.
+fn tree(out: &mut String, event: &Event<'_>) {
+    // The directories whose JSON is still open, and whether each has children.
+    let mut open: Vec<(&[u8], bool)> = Vec::new();
+    let close = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
+    for (path, found) in event.nodes() {
+        while let Some((_, has_nodes)) = open.pop_if(|(above, _)| below(path, above).is_none()) {
+            close(out, has_nodes);
+        }
+        if let Some((_, has_nodes)) = open.last_mut() {
+            out.push_str(if std::mem::replace(has_nodes, true) { "," } else { ",\"nodes\":[" });
+        }
+        node(out, path, &found, event.now);
+        open.push((path, false));
+    }
+    while let Some((_, has_nodes)) = open.pop() {
+        close(out, has_nodes);
+    }
+}
+
+/// Encodes a node without its closing brace.
+fn node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
+    let quoted = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
+    if path.is_empty() {
+        return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
+    }
+    let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
+    let _ = write!(out, ",\"key\":{}", quoted(path));
+    match node.shape {
+        Shape::File => _ = write!(out, ",\"value\":{}", quoted(node.value)),
+        Shape::Dir => out.push_str(",\"dir\":true"),
+        Shape::Gone => {}
+    }
+    if node.until > 0 {
+        let left = node.until.saturating_sub(now).div_ceil(1_000_000_000);
+        let _ = write!(out, ",\"expiration\":\"{}\"", date(node.expires_ms));
+        if left > 0 {
+            let _ = write!(out, ",\"ttl\":{left}");
+        }
+    }
+}
+
+pub fn members(standing: &Standing, scheme: &str, announced: &[u8]) -> Vec<Value> {
+    let cluster = Header::of(standing).cluster;
+    let texts = |all: Vec<&[u8]>| -> Vec<String> {
+        all.into_iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+    };
+    let member = |member: &Member| {
+        let announcement = Announced::all(announced).find(|announcement| announcement.node == member.node);
+        let usual = format!("node-{}", member.node);
+        let name = announcement
+            .as_ref()
+            .map(|announcement| announcement.name().unwrap_or(usual.as_bytes()))
+            .unwrap_or_default();
+        json!({
+            "id": format!("{:x}", member_id(cluster, member.node.0)),
+            "name": String::from_utf8_lossy(name),
+            "peerURLs": [format!("{scheme}://{}", member.address)],
+            "clientURLs": texts(announcement.iter().flat_map(Announced::urls).collect()),
+        })
+    };
+    standing.members.iter().map(member).collect()
+}
+
+/// The body of `/v2/stats/store`.
+pub fn counts(counts: &Counts, watchers: usize) -> Value {
+    let mut all = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
+    for ((_, name), [succeeded, failed]) in ACTIONS.iter().zip(counts).take(7) {
+        let name = if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
+        all[format!("{name}Success")] = json!(succeeded);
+        all[format!("{name}Fail")] = json!(failed);
+    }
+    all
+}

@@ -1,0 +1,277 @@
+//! The life of a call: headers, authentication, messages, waiting for capacity, and cancellation.
+
+use quorate_base::Nanos;
+use quorate_door::{Cx, LISTS_MAX, Level};
+use quorate_realms::reply::{Reply, Status};
+use quorate_wire::protobuf::within;
+
+use crate::codec::calls::{Method, Request};
+use crate::codec::grpc::{self, AUTH_OLD, NAME_IGNORED, NO_LEADER, Refusal, TIMED_OUT, code, refusal};
+use crate::codec::range;
+use crate::config::LEVEL;
+use crate::jwt::{self, Claims};
+use crate::realm::{RESOLVE, auth_command, read_picture};
+use crate::services::auth::decode_user;
+use crate::state::call::{Call, Phase, left_behind};
+use crate::state::lane::Etcd;
+use crate::state::session::Session;
+use crate::state::users::USER_CACHE_TTL;
+
+/// The maximum size of a received message. As in etcd, this is the request limit plus 512 KiB.
+const MESSAGE_MAX: usize = 2 << 20;
+/// The server's timeout for a unary call.
+const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
+
+impl Session {
+    pub(crate) fn on_request(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut head: Request,
+        end: bool,
+    ) {
+        let timeout = if head.method.is_some_and(Method::is_patient) { Nanos::MAX } else { REQUEST_TIMEOUT };
+        let has_client_deadline = head.timeout.is_some_and(|span| span <= timeout);
+        let until = cx.now.plus(head.timeout.unwrap_or(timeout).min(timeout));
+        let method = head.method.unwrap_or(Method::Health);
+        let (user, lookup) = self.identify(door, cx, stream, method, head.token.as_deref());
+        let token = lookup.is_some().then(|| head.token.take().unwrap_or_default());
+        let conn = self.conn();
+        let call = Call {
+            method,
+            since: cx.now,
+            until,
+            has_client_deadline,
+            has_leader: head.has_leader,
+            begun: false,
+            is_packed: head.is_packed,
+            user,
+            token,
+            ended: false,
+            renewing: 0,
+            next_id: 0,
+            message: Vec::new(),
+            phase: Phase::Receiving,
+        };
+        conn.server.open(stream, end, call);
+        if let Some(fault) = head.fault() {
+            return conn.server.finish(stream, &fault.refused.headers(fault.status), cx.out());
+        }
+        if conn.is_counted(stream) {
+            conn.counts.start(method);
+        }
+        let refused = if cx.standing().level < LEVEL && !method.is_local() {
+            Some(refusal(code::UNAVAILABLE, "etcdserver: the cluster has not agreed on this release yet"))
+        } else {
+            (head.has_leader && !cx.serving).then_some(NO_LEADER)
+        };
+        if let Some(refused) = refused {
+            return self.refuse(cx, stream, &refused);
+        }
+        if let Some(act) = lookup {
+            let payload = act.encode();
+            cx.write(&auth_command(0), RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
+        }
+        let conn = self.conn();
+        if until < conn.alarm {
+            conn.alarm = until;
+            self.set_alarm(cx);
+        }
+    }
+
+    pub(crate) fn on_content(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+        end: bool,
+    ) {
+        let Some(call) = self.conn().server.call(stream) else { return };
+        if call.token.is_some() {
+            call.message.extend_from_slice(bytes);
+            call.ended |= end;
+            return;
+        }
+        let (method, is_stream, is_packed) = (call.method, call.method.is_stream(), call.is_packed);
+        if !matches!(call.phase, Phase::Receiving) {
+            return; // The request is already running. Only the end of the stream was missing.
+        }
+        let mut kept = std::mem::take(&mut call.message);
+        if !kept.is_empty() {
+            kept.extend_from_slice(bytes);
+        }
+        let mut rest = if kept.is_empty() { bytes } else { &kept };
+        loop {
+            match grpc::take(&mut rest) {
+                grpc::Front::Part(length) if length > MESSAGE_MAX + grpc::PREFIX => {
+                    let length = length - grpc::PREFIX;
+                    let text = format!("grpc: received message larger than max ({length} vs. {MESSAGE_MAX})");
+                    return self.fail(door, cx, stream, &refusal(code::RESOURCE_EXHAUSTED, text));
+                }
+                grpc::Front::Part(_) => break,
+                grpc::Front::Whole(0, message) => self.on_message(door, cx, stream, method, message),
+                grpc::Front::Whole(packed, message) => {
+                    match grpc::unpack(packed, is_packed, message, MESSAGE_MAX) {
+                        Ok(message) => self.on_message(door, cx, stream, method, &message),
+                        Err(refused) => return self.fail(door, cx, stream, &refused),
+                    }
+                }
+            }
+            if !is_stream {
+                return;
+            }
+        }
+        let left = (rest.len() != kept.len()).then(|| rest.to_vec());
+        let Some(call) = self.conn().server.call(stream) else { return };
+        call.message = left.unwrap_or(kept);
+        match method {
+            _ if !end => {}
+            _ if !is_stream || !call.message.is_empty() => {
+                let refused = grpc::too_short(is_stream, call.message.len());
+                self.fail(door, cx, stream, &refused);
+            }
+            Method::KeepAlive => {
+                call.ended = true;
+                self.end_renewals(cx, stream);
+            }
+            _ => {} // A half-closed stream still receives responses.
+        }
+    }
+
+    /// Handles a complete message. A unary call is parked if there is no permit or too much unread output.
+    pub(crate) fn on_message(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        method: Method,
+        message: &[u8],
+    ) {
+        let conn = self.conn();
+        // Each long range in progress holds a picture of the keys.
+        let has_lists = conn.long.len() >= LISTS_MAX && method == Method::Range;
+        let is_congested = conn.is_congested(cx) || has_lists && !within(message, range::END).is_empty();
+        if !method.is_stream() && (is_congested || !cx.admits()) {
+            let Some(call) = conn.server.call(stream) else { return };
+            (call.message, call.phase) = (message.to_vec(), Phase::Parked);
+            conn.server.withhold(message.len());
+            conn.parked.push_back(stream);
+            if is_congested {
+                cx.alarm_when_read()
+            } else {
+                cx.alarm_when_admitted()
+            }
+            return;
+        }
+        let conn = self.conn();
+        conn.counts.received.add(message.len() as u64);
+        cx.user = conn.server.call(stream).map_or(0, |call| call.user);
+        if let Err(refused) = self.execute(door, cx, stream, method, message) {
+            self.fail(door, cx, stream, &refused);
+        }
+    }
+
+    /// Cleans up after the client has cancelled a call.
+    pub(crate) fn cancel(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        self.abandon(door, cx, stream);
+        let conn = self.conn();
+        conn.count_end(Some(cx.now), stream, code::CANCELED);
+        conn.server.close(stream);
+        conn.web.remove(&stream);
+    }
+
+    /// Releases a call's resources and ends it with an error.
+    pub(crate) fn fail(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, refused: &Refusal) {
+        self.abandon(door, cx, stream);
+        self.refuse(cx, stream, refused);
+    }
+
+    /// Cancels a call's watches and deletes its lock or election key.
+    fn abandon(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        self.end_watches(door, stream);
+        self.cancel_v2_watch(door, cx.conn, stream);
+        let Some(call) = self.conn().server.call(stream) else { return };
+        if let Some(leftover) = left_behind(call) {
+            call.phase = Phase::Pending;
+            leftover.remove(cx);
+        }
+    }
+
+    /// Handles the result of a user lookup and resumes the call that waited for it.
+    pub(crate) fn on_resolved(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        reply: Option<&[u8]>,
+    ) {
+        let found = reply.map(|mut bytes| Reply::take(&mut bytes));
+        let is_certified = self.by.is_some() && self.conn().web.contains_key(&stream);
+        let (user, revision) = match found {
+            Some(Some(Reply { status: Status::Ok, body, .. })) => decode_user(body),
+            Some(Some(_)) if is_certified => return self.refuse(cx, stream, &NAME_IGNORED),
+            Some(Some(reply)) => return self.refuse(cx, stream, &reply.status.into()),
+            _ => return self.refuse(cx, stream, &TIMED_OUT),
+        };
+        if is_certified && user != 0 {
+            return self.refuse(cx, stream, &NAME_IGNORED);
+        }
+        let Some(call) = self.conn().server.call(stream) else { return };
+        call.user = user;
+        match (call.token.take(), &mut self.by) {
+            (Some(token), _) if !token.is_empty() => {
+                let is_old = |claims: Claims| claims.revision < revision && user != 0;
+                if door.config.jwt.is_some() && jwt::claims(&token).is_some_and(is_old) {
+                    return self.refuse(cx, stream, &AUTH_OLD);
+                }
+                door.tokens.insert(token, user, cx.now);
+            }
+            (_, Some(by)) => (by.user, by.until) = (user, cx.now.plus(USER_CACHE_TTL)),
+            _ => {}
+        }
+        let Some(call) = self.conn().server.call(stream) else { return };
+        let (bytes, end) = (std::mem::take(&mut call.message), call.ended);
+        self.on_content(door, cx, stream, &bytes, end);
+    }
+
+    /// Resumes parked calls, oldest first.
+    pub(crate) fn unpark(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        for _ in 0..self.conn().parked.len() {
+            let conn = self.conn();
+            if conn.is_congested(cx) {
+                return cx.alarm_when_read();
+            }
+            if !cx.admits() {
+                return cx.alarm_when_admitted();
+            }
+            let Some(stream) = conn.parked.pop_front() else { return };
+            let Some(call) = conn.server.call(stream) else { continue };
+            if matches!(call.phase, Phase::Long(_) | Phase::Work(_)) {
+                match self.may_work(cx, stream) {
+                    true => self.wake(cx, stream),
+                    false => self.park(cx, stream), // Waking the call now would make it spin.
+                }
+                continue;
+            }
+            let (method, message) = (call.method, std::mem::take(&mut call.message));
+            call.phase = Phase::Receiving;
+            conn.server.release(message.len(), cx.out());
+            self.on_message(door, cx, stream, method, &message);
+        }
+    }
+
+    /// Resumes a long call after its client has read more output.
+    fn wake(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        let conn = self.conn();
+        if let Some(call) = conn.server.call(stream)
+            && let Phase::Long(long) = &mut call.phase
+            && let Some((key, end)) = long.wake()
+        {
+            cx.user = call.user;
+            return read_picture(cx, Level::Local, u64::from(stream), key, end);
+        }
+        conn.long.push_back(stream);
+    }
+}

@@ -1,0 +1,12 @@
+//! The handlers of etcd's services. `dispatch` selects the handler of a gRPC call.
+
+pub mod auth;
+pub mod dispatch;
+pub mod long;
+pub mod maintain;
+pub mod members;
+pub mod recipes;
+pub mod renewals;
+pub mod status;
+pub mod v2;
+pub mod watch;

@@ -1,0 +1,77 @@
+//! The state that the sessions of one edge lane share.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use quorate_base::{ConnId, Epoch};
+use quorate_door::Addresses;
+use quorate_door::watch::Watches;
+
+use crate::config::Config;
+use crate::metrics::Counts;
+use crate::passwords::{Job, Passwords};
+use crate::state::recipe::{Entry, Leftover};
+use crate::state::renewals::Renewals;
+use crate::state::users::TokenCache;
+use crate::state::waits::Waits;
+
+/// The etcd door on one edge lane: the state that its sessions share.
+pub struct Etcd {
+    pub(crate) config: Arc<Config>,
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) watches: Watches,
+    pub(crate) waits: Waits,
+    pub(crate) renewals: Renewals,
+    pub(crate) tokens: TokenCache,
+    pub(crate) passwords: Arc<Passwords>,
+    /// Calls that wait for the password thread, by task number.
+    pub(crate) hashing: BTreeMap<u64, (ConnId, u32)>,
+    hashed: u64,
+    /// Pending writes of lock and election keys, oldest first.
+    pub(crate) entries: VecDeque<Entry>,
+    /// Lock and election keys to delete because their connections have closed.
+    pub(crate) leftovers: Vec<Leftover>,
+    pub(crate) lane: u8,
+    pub(crate) announced: bool,
+    pub(crate) counts: Arc<Counts>,
+    /// The epoch of the last leader change recorded in `counts`.
+    pub(crate) epoch: Epoch,
+}
+
+impl Etcd {
+    pub fn new(lane: u8, config: Arc<Config>, addresses: Arc<Addresses>, passwords: Arc<Passwords>) -> Etcd {
+        Etcd {
+            lane,
+            passwords,
+            tokens: TokenCache::default(),
+            hashing: BTreeMap::new(),
+            hashed: 0,
+            entries: VecDeque::new(),
+            leftovers: Vec::new(),
+            config,
+            addresses,
+            watches: Watches::default(),
+            waits: Waits::default(),
+            renewals: Renewals::default(),
+            announced: false,
+            counts: Arc::default(),
+            epoch: Epoch(0),
+        }
+    }
+
+    /// The counters for the metrics page. Any thread may read them.
+    pub fn counts(&self) -> Arc<Counts> {
+        self.counts.clone()
+    }
+
+    /// Queues a task for the password thread. Returns false if the queue is full.
+    pub(crate) fn hash(&mut self, conn: ConnId, stream: u32, job: Job) -> bool {
+        self.hashed += 1;
+        self.hashing.insert(self.hashed, (conn, stream));
+        let taken = self.passwords.submit(self.lane, self.hashed, job);
+        if !taken {
+            self.hashing.remove(&self.hashed);
+        }
+        taken
+    }
+}

@@ -1,0 +1,56 @@
+//! Batches lease renewals and replicates them through the log.
+//!
+//! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. A command holds all
+//! renewals that the lane has received since the previous command. On an idle lane, a renewal is proposed at once.
+
+use std::collections::VecDeque;
+
+use quorate_base::{ConnId, Nanos};
+use quorate_door::Cx;
+use quorate_realms::kv::ops;
+
+use crate::realm::kv_command;
+
+/// The minimum interval between two commands.
+const PAUSE: Nanos = Nanos(40_000_000);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Renewal {
+    pub lease: u64,
+    pub user: u32,
+    pub conn: ConnId,
+    pub stream: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Renewals {
+    pub next: Vec<Renewal>,
+    /// The batches of the pending commands, oldest first.
+    pub pending: VecDeque<Vec<Renewal>>,
+    /// The earliest time for the next command.
+    rest: Nanos,
+}
+
+impl Renewals {
+    /// Adds a renewal on behalf of `user` to the next batch.
+    pub fn push(&mut self, conn: ConnId, stream: u32, lease: u64, user: u32) {
+        self.next.push(Renewal { lease, user, conn, stream });
+    }
+
+    /// When the next command is due.
+    pub fn due(&self) -> Nanos {
+        if self.next.is_empty() { Nanos::MAX } else { self.rest }
+    }
+
+    pub fn write(&mut self, cx: &mut Cx<'_>) {
+        let all = std::mem::take(&mut self.next);
+        cx.write(&kv_command(ops::RENEW), 0, |out| {
+            for Renewal { lease, user, .. } in &all {
+                out.extend_from_slice(&lease.to_le_bytes());
+                out.extend_from_slice(&u64::from(*user).to_le_bytes());
+            }
+        });
+        self.pending.push_back(all);
+        self.rest = cx.now.plus(PAUSE);
+    }
+}
