@@ -44,7 +44,7 @@ fn attribute(oid: &[u8], kind: u8, value: &[u8], whole: &[u8]) -> String {
     match (NAMES.iter().find(|(known, _)| *known == oid), text) {
         (Some((_, name)), Some(text)) => format!("{name}={}", escaped(text)),
         (known, _) => {
-            let hex: String = whole.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex: String = hex::encode(whole);
             format!("{}=#{hex}", known.map_or_else(|| dotted(oid), |(_, name)| (*name).to_owned()))
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_tls::Socket;
+use quorate_wire::response::{HEAD_MAX, HEADERS_MAX, take_head};
 
 /// An admin door: its address and host name, and the configuration for TLS.
 #[derive(Clone)]
@@ -49,16 +50,12 @@ pub fn open(
     stream.write_all(request.as_bytes())?;
     let mut stream = BufReader::new(stream);
     let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") && head.len() < 64 << 10 {
+    while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_MAX {
         if (&mut stream).take(8 << 10).read_until(b'\n', &mut head)? == 0 {
             break;
         }
     }
-    let head = String::from_utf8_lossy(&head);
-    let code = head.strip_prefix("HTTP/1.").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
-    let code = code.ok_or_else(|| io::Error::other("the response is not HTTP"))?;
-    let mut fields = head.lines().filter_map(|line| line.split_once(':'));
-    let length = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|(_, text)| text.trim().parse().ok());
-    Ok((code, length, stream))
+    let response = take_head::<HEADERS_MAX>(&mut &head[..]).ok().flatten();
+    let response = response.ok_or_else(|| io::Error::other("the response is not HTTP"))?;
+    Ok((response.status, response.number("content-length"), stream))
 }

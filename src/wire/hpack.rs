@@ -235,10 +235,7 @@ mod tests {
 
     fn bytes(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().filter(|b| *b != b' ').collect();
-        digits
-            .chunks(2)
-            .map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap())
-            .collect()
+        hex::decode(digits).unwrap()
     }
 
     fn read(decoder: &mut Decoder, hex: &str) -> Vec<String> {

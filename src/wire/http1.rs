@@ -8,6 +8,8 @@ use super::chunks::{Chunk, take_chunk};
 /// The maximum size of a request line with its headers.
 pub const HEAD_MAX: usize = 16 << 10;
 pub const HEADERS_MAX: usize = 64;
+/// Space for the headers of one request.
+pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] = [httparse::EMPTY_HEADER; HEADERS_MAX];
 
 /// The request reader of one connection.
 #[derive(Debug, Default)]
@@ -328,7 +330,7 @@ mod tests {
         let (mut requests, mut said, mut out) = (Requests::default(), Vec::new(), Vec::new());
         let (mut start, mut end) = (0, step.min(stream.len()));
         loop {
-            let (mut input, mut headers) = (&stream[start..end], [httparse::EMPTY_HEADER; HEADERS_MAX]);
+            let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
             match requests.take(&mut input, &mut headers, 100, &mut out) {
                 Front::Whole(Request { method, target, body, .. }) => {
                     said.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
@@ -354,6 +356,7 @@ mod tests {
         assert_eq!(decoded(b"a%2Fb+c", false).unwrap(), b"a/b+c");
         assert_eq!(decoded(b"a%2Fb+c", true).unwrap(), b"a/b c");
         assert!(decoded(b"a%2", false).is_none() && decoded(b"%zz", false).is_none());
+        assert_eq!(decoded(b"%+1", false), None, "a sign is not a digit");
     }
 
     #[test]
@@ -406,7 +409,7 @@ mod tests {
         };
         let take = |note| {
             let (mut requests, mut out, stream) = (Requests::default(), Vec::new(), stream(note));
-            let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+            let mut headers = EMPTY_HEADERS;
             let front = requests.take(&mut stream.as_bytes(), &mut headers, 1000, &mut out);
             if let Front::Bad(status, _) = front { status } else { 200 }
         };

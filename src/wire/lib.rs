@@ -1,4 +1,14 @@
-//! Codecs that several doors, the tools and loadgen share: bytes taken apart and put together, free of I/O.
+//! Codecs that the doors, the tools and loadgen share. They perform no I/O.
+//!
+//! Begin with [`http1::Requests`], which shows the common pattern. A `take` function removes one item from the front of a byte slice,
+//! or reports that it needs more input. A `put` function appends to a `Vec<u8>`.
+//!
+//! | area | modules |
+//! |---|---|
+//! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`], [`websocket`], [`gzip`] |
+//! | HTTP/2 and gRPC | [`server`], [`client`], [`http2`] (frames), [`hpack`] (headers) |
+//! | protocol buffers | [`protobuf`], [`json`] (the JSON mapping) |
+//! | Consul's formats | [`hcl`], [`filter`], [`pattern`], [`msgpack`], [`tar`] |
 
 pub mod chunks;
 pub mod client;

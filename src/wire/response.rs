@@ -1,4 +1,4 @@
-//! A client's side of HTTP/1.1: responses are taken off the front of what a server has sent.
+//! The client side of HTTP/1.1: reads responses.
 
 use std::borrow::Cow;
 
@@ -6,63 +6,119 @@ use httparse::{EMPTY_HEADER, Header, Status};
 
 use super::Malformed;
 use super::chunks::{Chunk, take_chunk};
+use super::http1::Headers;
 
-const HEAD_MAX: usize = 64 << 10;
-const HEADERS_MAX: usize = 32;
+pub const HEAD_MAX: usize = 64 << 10;
+pub const HEADERS_MAX: usize = 32;
 
+/// A response with at most `N` headers.
 #[derive(Debug)]
-pub struct Response<'a> {
+pub struct Response<'a, const N: usize = HEADERS_MAX> {
     pub status: u16,
-    headers: [Header<'a>; HEADERS_MAX],
+    pub reason: &'a str,
+    headers: [Header<'a>; N],
     pub body: Cow<'a, [u8]>,
 }
 
-impl<'a> Response<'a> {
-    /// Empty if there is none.
-    pub fn header(&self, name: &str) -> &'a [u8] {
-        let found = self.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-        found.map_or(b"", |header| header.value)
+/// The result of [`Response::take_body`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Body {
+    Complete,
+    Partial,
+    /// The response has neither a length nor chunks. Its body, if any, ends when the connection closes.
+    UntilClose,
+}
+
+impl<'a, const N: usize> Response<'a, N> {
+    pub fn headers(&self) -> Headers<'a, '_> {
+        Headers(&self.headers)
     }
 
-    /// The server ends the connection after it.
+    /// The first value of a header, or an empty slice if it is absent.
+    pub fn header(&self, name: &str) -> &'a [u8] {
+        self.headers().first(name)
+    }
+
+    /// The value of a header, if it is a decimal number.
+    pub fn number(&self, name: &str) -> Option<u64> {
+        std::str::from_utf8(self.header(name)).ok()?.parse().ok()
+    }
+
+    /// Whether the server closes the connection after this response.
     pub fn closes(&self) -> bool {
         self.header("connection").eq_ignore_ascii_case(b"close")
     }
+
+    pub fn is_chunked(&self) -> bool {
+        self.header("transfer-encoding").eq_ignore_ascii_case(b"chunked")
+    }
+
+    /// Reads the body that follows the head, and fails if its declared size exceeds `max`. Advances `input` only if the body is
+    /// complete. Otherwise `self.body` holds the part that has arrived.
+    pub fn take_body(&mut self, input: &mut &'a [u8], max: usize) -> Result<Body, Malformed> {
+        let mut rest = *input;
+        if self.is_chunked() {
+            self.body = Cow::Borrowed(&[]);
+            loop {
+                match take_chunk(&mut rest, max - self.body.len())? {
+                    Chunk::Need(_) => return Ok(Body::Partial),
+                    Chunk::Bytes(bytes) => self.body.to_mut().extend_from_slice(bytes),
+                    Chunk::Last => break,
+                }
+            }
+        } else {
+            self.body = Cow::Borrowed(rest);
+            let text @ [_, ..] = self.header("content-length") else { return Ok(Body::UntilClose) };
+            let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+            let length = length.filter(|&length| length <= max);
+            let length = length.ok_or_else(|| Malformed("Content-Length is invalid or too large".into()))?;
+            let Some((body, after)) = rest.split_at_checked(length) else { return Ok(Body::Partial) };
+            (self.body, rest) = (Cow::Borrowed(body), after);
+        }
+        *input = rest;
+        Ok(Body::Complete)
+    }
 }
 
-/// Takes the first response off `input` once all of it is there. Without a length it has no body.
-pub fn take_response<'a>(input: &mut &'a [u8], body_max: usize) -> Result<Option<Response<'a>>, Malformed> {
-    let bytes = *input;
-    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+/// Takes a status line and its headers off `input`, or returns `None` if they are incomplete. The caller must bound `input`.
+#[inline]
+pub fn take_head<'a, const N: usize>(input: &mut &'a [u8]) -> Result<Option<Response<'a, N>>, Malformed> {
+    let mut headers = [EMPTY_HEADER; N];
     let mut head = httparse::Response::new(&mut headers);
-    let length = match head.parse(bytes) {
-        Ok(Status::Complete(length)) => length,
-        Ok(Status::Partial) if bytes.len() <= HEAD_MAX => return Ok(None),
-        Ok(Status::Partial) => return Err(Malformed(format!("an HTTP head longer than {HEAD_MAX} bytes"))),
-        Err(_) => return Err(Malformed("the server does not answer as an HTTP/1.1 server does".into())),
-    };
-    let status = head.code.unwrap_or_default();
-    let mut response = Response { status, headers, body: Cow::Borrowed(&[]) };
-    let mut rest = &bytes[length..];
-    if response.header("transfer-encoding").eq_ignore_ascii_case(b"chunked") {
-        let mut body = Vec::new();
-        loop {
-            match take_chunk(&mut rest, body_max - body.len())? {
-                Chunk::Need(_) => return Ok(None),
-                Chunk::Bytes(bytes) => body.extend_from_slice(bytes),
-                Chunk::Last => break,
-            }
+    match head.parse(input) {
+        Ok(Status::Complete(length)) => *input = &input[length..],
+        Ok(Status::Partial) => return Ok(None),
+        Err(why) => return Err(Malformed(format!("the response is not valid HTTP/1.1: {why}"))),
+    }
+    let (status, reason) = (head.code.unwrap_or_default(), head.reason.unwrap_or_default());
+    Ok(Some(Response { status, reason, headers, body: Cow::Borrowed(&[]) }))
+}
+
+/// Takes one response off `input`, or returns `None` if it is incomplete. A response without a length or chunks has no body.
+pub fn take_response<'a>(input: &mut &'a [u8], body_max: usize) -> Result<Option<Response<'a>>, Malformed> {
+    let mut rest = *input;
+    let mut head = take_head(&mut rest);
+    match &mut head {
+        Ok(Some(response)) => match response.take_body(&mut rest, body_max)? {
+            Body::Complete => {}
+            Body::Partial => return Ok(None),
+            Body::UntilClose => response.body = Cow::Borrowed(&[]),
+        },
+        Ok(None) if rest.len() > HEAD_MAX => {
+            return Err(Malformed(format!("the response headers exceed {HEAD_MAX} bytes")));
         }
-        response.body = Cow::Owned(body);
-    } else if let text @ [_, ..] = response.header("content-length") {
-        let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-        let length = length.filter(|&length| length <= body_max);
-        let length: usize = length.ok_or_else(|| Malformed("a content-length that is none".into()))?;
-        let Some((body, behind)) = rest.split_at_checked(length) else { return Ok(None) };
-        (response.body, rest) = (Cow::Borrowed(body), behind);
+        _ => {}
     }
     *input = rest;
-    Ok(Some(response))
+    head
+}
+
+/// Parses a response from all the bytes that a server sent before it closed the connection. The body may be truncated.
+pub fn read_to_close(mut input: &[u8]) -> Result<Response<'_>, Malformed> {
+    let head = take_head(&mut input)?;
+    let mut response = head.ok_or_else(|| Malformed("the server sent no complete HTTP response".into()))?;
+    response.take_body(&mut input, isize::MAX as usize)?;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -87,7 +143,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_response_is_refused() {
+    fn a_closed_connection_ends_the_body() {
+        for rest in
+            ["\r\nabc", "Content-Length: 9\r\n\r\nabc", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r"]
+        {
+            let text = format!("HTTP/1.0 200 OK\r\n{rest}");
+            assert_eq!(&*read_to_close(text.as_bytes()).unwrap().body, b"abc", "{rest}");
+        }
+        assert!(read_to_close(b"HTTP/1.1 200 OK\r\n").is_err());
+    }
+
+    #[test]
+    fn invalid_responses_are_refused() {
         for bad in [
             "\0\0\0\x04",
             "HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n",

@@ -11,10 +11,10 @@ use quorate_doors::consul::{Config, Consul, LISTENER};
 use quorate_doors::{Doors, consul_dns};
 use quorate_pipeline::edge::rig::conn;
 use quorate_realms::catalog::restore::Import;
-use quorate_wire::chunks::{Chunk, take_chunk};
 use quorate_wire::filter::{Fields, Filter, Shape};
 use quorate_wire::hcl;
-use quorate_wire::http1::{Front, HEADERS_MAX, Headers, Requests};
+use quorate_wire::http1::{EMPTY_HEADERS, Front, Requests};
+use quorate_wire::response::{Body, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use super::world::World;
@@ -90,7 +90,7 @@ fn taken(stream: &[u8], piece: usize) -> Vec<String> {
     let (mut requests, mut said, mut out) = (Requests::default(), Vec::new(), Vec::new());
     let (mut start, mut end) = (0, piece.min(stream.len()));
     loop {
-        let (mut input, mut headers) = (&stream[start..end], [httparse::EMPTY_HEADER; HEADERS_MAX]);
+        let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
         match requests.take(&mut input, &mut headers, BODY_MAX, &mut out) {
             Front::Whole(request) => {
                 assert!(request.body.len() <= BODY_MAX);
@@ -132,21 +132,19 @@ fn doors() -> Doors {
 fn statuses(mut heard: &[u8]) -> Vec<u16> {
     let mut all = Vec::new();
     while !heard.is_empty() {
-        let mut headers = [httparse::EMPTY_HEADER; 32];
-        let mut response = httparse::Response::new(&mut headers);
-        let Ok(httparse::Status::Complete(head)) = response.parse(heard) else {
+        let Ok(Some(mut response)) = take_head::<HEADERS_MAX>(&mut heard) else {
             panic!("no response: {}", heard.escape_ascii())
         };
-        let (status, headers) = (response.code.expect("a response has a status"), Headers(response.headers));
-        heard = &heard[head..];
-        match headers.body().expect("a body has an end") {
-            _ if status == 100 => continue,
-            (_, true) => while take_chunk(&mut heard, usize::MAX).expect("a chunk") != Chunk::Last {},
-            // An HTTP/1.0 client: the response ends with the connection.
-            (0, _) if headers.first("content-length").is_empty() => heard = &[],
-            (length, _) => heard = &heard[length..],
+        if response.status == 100 {
+            continue;
         }
-        all.push(status);
+        assert!(response.headers().body().is_some(), "the framing is ambiguous");
+        match response.take_body(&mut heard, 1 << 30).expect("a valid body") {
+            Body::Complete => {}
+            Body::Partial => panic!("the body is incomplete"),
+            Body::UntilClose => heard = &[], // A response to HTTP/1.0.
+        }
+        all.push(response.status);
     }
     all
 }
@@ -262,14 +260,13 @@ const QUESTIONS: &str = include_str!("captured/dns.txt");
 
 /// A datagram gets one answer at most, which fits its sender's limit and has the id of the question.
 pub fn names(rng: &mut Rng) -> bool {
-    let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).expect("hex"), 16).expect("hex");
     let lines: Vec<&str> = QUESTIONS.lines().collect();
     let mut world = World::new(doors());
     let web = r#"{"Name":"web","Tags":["eu"],"Port":80}"#;
     world.rig.connect(conn(0), LISTENER);
     assert_eq!(ask(&mut world, "PUT /v1/agent/service/register", web), [200]);
     let mut is_answered = |_| {
-        let mut question: Vec<u8> = rng.pick(&lines).as_bytes().chunks(2).map(byte).collect();
+        let mut question: Vec<u8> = hex::decode(rng.pick(&lines)).expect("hex");
         spoil(rng, &mut question);
         let (mut all, from) = (Datagrams::default(), std::net::SocketAddr::from(([10, 0, 0, 1], 53)));
         all.push(from, |out| out.extend_from_slice(&question));

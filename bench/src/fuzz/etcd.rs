@@ -14,13 +14,12 @@ const BLOCKS: &str = include_str!("captured/hpack.txt");
 
 /// Headers that are accepted mean the same when they are encoded without compression. Their total size is bounded.
 pub fn headers(rng: &mut Rng) -> bool {
-    let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).expect("hex"), 16).expect("hex");
     let lines: Vec<&str> = BLOCKS.lines().collect();
     let mut decoder = hpack::Decoder::default();
     // The table belongs to the connection, so entries of one line are seen by the next.
     let blocks: Vec<&str> = (0..3).flat_map(|_| rng.pick(&lines).split(' ')).collect();
     for block in blocks {
-        let mut block: Vec<u8> = block.as_bytes().chunks(2).map(byte).collect();
+        let mut block: Vec<u8> = hex::decode(block).expect("hex");
         if rng.chance(0.4) {
             spoil(rng, &mut block);
         }

@@ -19,8 +19,7 @@ fn requests() -> &'static Vec<Vec<u8>> {
     static REQUESTS: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
     REQUESTS.get_or_init(|| {
         let lines = TALK.lines().filter_map(|line| line.strip_prefix("> "));
-        let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).expect("hex"), 16).expect("hex");
-        lines.map(|hex| hex.as_bytes().chunks(2).map(byte).collect()).collect()
+        lines.map(|hex| hex::decode(hex).expect("hex")).collect()
     })
 }
 

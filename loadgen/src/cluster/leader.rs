@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_tls::Socket;
+use quorate_wire::response::read_to_close;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -76,9 +77,8 @@ pub fn http(address: SocketAddr, path: &str, access: &Access) -> Option<String> 
         token_header(access)
     );
     let answer = exchange(address, request.as_bytes(), access)?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    head.split(' ').nth(1).filter(|code| *code == "200")?;
-    Some(body.to_string())
+    let response = read_to_close(answer.as_bytes()).ok()?;
+    (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())
 }
 
 /// Sends a request and reads the answer until the server closes the connection.

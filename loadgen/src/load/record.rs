@@ -143,7 +143,7 @@ impl Stored {
             if !histogram.is_empty() {
                 V2Serializer::new().serialize(histogram, &mut bytes).expect("a vector takes all bytes");
             }
-            bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+            hex::encode(bytes)
         };
         Stored {
             histograms: [&read.latency, &write.latency, &read.service, &write.service].map(text),
@@ -169,8 +169,7 @@ impl Stored {
             self.counts;
         let histogram = |nth: usize| {
             let mut whole = histogram();
-            let digit = |at: usize| u8::from_str_radix(self.histograms[nth].get(at..at + 2)?, 16).ok();
-            let bytes: Vec<u8> = (0..self.histograms[nth].len()).step_by(2).map_while(digit).collect();
+            let bytes = hex::decode(&self.histograms[nth]).unwrap_or_default();
             if let Ok(part) = Deserializer::new().deserialize(&mut &bytes[..]) {
                 whole.add(part).expect("same bounds");
             }

@@ -5,6 +5,8 @@ pub mod agent;
 use std::io::Write;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+
 use agent::Agent;
 
 use super::{Done, Driver, Kind, Malformed, Op, Rmw, STAMPED, Shape, Verdict, stamp_of};
@@ -155,24 +157,10 @@ fn number_after(body: &[u8], name: &[u8]) -> Option<u64> {
 /// The stamp lies in the first eight bytes, so in the first twelve characters of base64.
 fn stamp_after(body: &[u8], name: &[u8]) -> Option<u64> {
     let rest = &body[find(body, name)? + name.len()..];
-    let (mut bits, mut held, mut value) = (0u32, 0, Vec::with_capacity(STAMPED + 1));
-    for &byte in rest.iter().take(12) {
-        let six = match byte {
-            b'A'..=b'Z' => byte - b'A',
-            b'a'..=b'z' => byte - b'a' + 26,
-            b'0'..=b'9' => byte - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => break,
-        };
-        bits = bits << 6 | u32::from(six);
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            value.push((bits >> held) as u8);
-        }
-    }
-    Some(stamp_of(&value))
+    let mut value = [0; STAMPED + 1];
+    // A shorter value has no stamp. Its closing quote makes the decoding fail.
+    let length = rest.get(..12).and_then(|text| BASE64_STANDARD.decode_slice(text, &mut value).ok());
+    Some(stamp_of(&value[..length.unwrap_or(0)]))
 }
 
 #[cfg(test)]

@@ -100,7 +100,6 @@ pub fn entry(catalog: &State, wish: &Wish) -> Option<Value> {
 }
 
 fn shown(key: &[u8], entry: &Entry<'_>) -> Value {
-    let hex = |id: [u8; 16]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     json!({
         "key": letters(key),
         "created": entry.create,

@@ -113,7 +113,7 @@ impl Session {
                     }
                 }
                 Front::Bad(status, text) => {
-                    http1.refuse(cx.out(), status, TEXT, text);
+                    http1.refuse(cx.out(), status, TEXT, &format!("{text}\n"));
                     cx.hang_up("the client sent an invalid HTTP request");
                 }
             }

@@ -1,5 +1,6 @@
 //! Converts the credentials in auth packets to ids.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_realms::tree::acl::{OwnIds, Scheme};
 
 /// The result of an auth packet.
@@ -44,7 +45,7 @@ pub fn take(
 /// Converts `user:password` to `user:base64(SHA-1(user:password))`.
 pub fn digest(shown: &[u8]) -> Vec<u8> {
     let user = shown.split(|&b| b == b':').next().unwrap_or_default();
-    [user, b":", &base64(&sha1(shown))].concat()
+    [user, b":", BASE64_STANDARD.encode(sha1(shown)).as_bytes()].concat()
 }
 
 /// Compares in constant time.
@@ -57,19 +58,6 @@ fn sha1(bytes: &[u8]) -> [u8; 20] {
     digest.as_ref().try_into().expect("SHA-1 gives 20 bytes")
 }
 
-fn base64(bytes: &[u8]) -> Vec<u8> {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = Vec::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let mut word = [0; 3];
-        word[..chunk.len()].copy_from_slice(chunk);
-        let word = u32::from_be_bytes([0, word[0], word[1], word[2]]);
-        let digit = |at: u32| DIGITS[(word >> (18 - 6 * at)) as usize & 63];
-        out.extend((0..4).map(|at| if at as usize <= chunk.len() { digit(at) } else { b'=' }));
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,13 +66,6 @@ mod tests {
     fn digests_match_zookeeper() {
         assert_eq!(digest(b"super:test"), b"super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         assert_eq!(digest(b"user:password"), b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=");
-    }
-
-    #[test]
-    fn base64_pads() {
-        assert_eq!(base64(b"a"), b"YQ==");
-        assert_eq!(base64(b"ab"), b"YWI=");
-        assert_eq!(base64(b"abc"), b"YWJj");
     }
 
     #[test]

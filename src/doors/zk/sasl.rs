@@ -47,7 +47,7 @@ impl Users {
     /// Returns a unique, unpredictable nonce.
     pub fn nonce(&self) -> String {
         let nth = self.drawn.fetch_add(1, Ordering::Relaxed);
-        hex(&hmac::sign(&self.seed, &nth.to_le_bytes()).as_ref()[..20])
+        hex::encode(&hmac::sign(&self.seed, &nth.to_le_bytes()).as_ref()[..20])
     }
 
     /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
@@ -75,10 +75,10 @@ impl Users {
         if let Some(authzid) = get("authzid") {
             first.extend_from_slice(format!(":{authzid}").as_bytes());
         }
-        let first = hex(&md5(&first));
+        let first = hex::encode(md5(&first));
         let proof = |method: &str| {
-            let second = hex(&md5(format!("{method}:{uri}").as_bytes()));
-            hex(&md5(format!("{first}:{nonce}:00000001:{cnonce}:auth:{second}").as_bytes()))
+            let second = hex::encode(md5(format!("{method}:{uri}").as_bytes()));
+            hex::encode(md5(format!("{first}:{nonce}:00000001:{cnonce}:auth:{second}").as_bytes()))
         };
         if !same(proof("AUTHENTICATE").as_bytes(), shown.as_bytes()) {
             return Err("a wrong password");
@@ -136,10 +136,6 @@ fn latin(text: &str) -> Vec<u8> {
 
 fn md5(bytes: &[u8]) -> [u8; 16] {
     Md5::digest(bytes).into()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use quorate_base::date;
 use quorate_observe::Text;
 use quorate_pipeline::parcel::{Answer, Status};
 use quorate_tls::Shown;
+use quorate_wire::http1::{EMPTY_HEADERS, Front, take_head};
 use serde_json::json;
 
 use crate::admin::members;
@@ -92,46 +93,33 @@ pub fn file_head(length: u64) -> String {
 
 /// Returns the first request in `input` and its length, including the body; `None`: more bytes are needed.
 pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply> {
-    let mut headers = [httparse::EMPTY_HEADER; 64];
-    let mut head = httparse::Request::new(&mut headers);
-    let len = match head.parse(input) {
-        Ok(httparse::Status::Complete(len)) => len,
-        Ok(httparse::Status::Partial) if input.len() < max => return Ok(None),
-        Ok(httparse::Status::Partial) => {
-            return Err(Reply::error(413, format!("a request may have at most {max} bytes")));
-        }
-        Err(e) => return Err(Reply::error(400, format!("not HTTP/1.1: {e}"))),
+    let too_large = || Reply::error(413, format!("a request may have at most {max} bytes"));
+    let (mut rest, mut headers) = (input, EMPTY_HEADERS);
+    // No route uses a body, so `100 Continue` is discarded.
+    let (head, body) = match take_head(&mut rest, &mut headers, &mut Vec::new()) {
+        (Front::Whole(head), Some(body)) if body <= max as u64 => (head, body as usize),
+        (Front::Whole(_), None) => return Err(Reply::error(400, "chunked bodies are not supported")),
+        (Front::Need(_), _) if input.len() < max => return Ok(None),
+        (Front::Whole(_) | Front::Need(_), _) => return Err(too_large()),
+        (Front::Bad(_, why), _) => return Err(Reply::error(400, why)),
     };
-    let value = |name: &str| {
-        let found = head.headers.iter().find(|h| h.name.eq_ignore_ascii_case(name));
-        found.map(|h| String::from_utf8_lossy(h.value).trim().to_owned())
-    };
-    if value("transfer-encoding").is_some() {
-        return Err(Reply::error(400, "chunked request bodies are not supported"));
-    }
-    let body = match value("content-length").map(|v| v.parse::<usize>()) {
-        None => 0,
-        Some(Ok(body)) if body <= max => body,
-        Some(_) => return Err(Reply::error(413, format!("a request may have at most {max} bytes"))),
-    };
-    if input.len() < len + body {
+    if rest.len() < body {
         return Ok(None);
     }
-    let target = head.path.unwrap_or("/");
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let wish = value("connection").unwrap_or_default().to_ascii_lowercase();
-    let keep = if head.version == Some(1) { wish != "close" } else { wish == "keep-alive" };
+    let value =
+        |name| head.headers.all(name).next().map(|value| String::from_utf8_lossy(value).trim().to_owned());
+    let (path, query) = head.target.split_once('?').unwrap_or((head.target, ""));
     let request = Request {
-        method: head.method.unwrap_or_default().to_owned(),
+        method: head.method.to_owned(),
         path: path.to_owned(),
         query: query.to_owned(),
-        keep,
+        keep: !head.closes,
         host: value("host"),
         origin: value("origin"),
         site: value("sec-fetch-site"),
         is_scripted: value("x-quorate").is_some(),
     };
-    Ok(Some((request, len + body)))
+    Ok(Some((request, input.len() - rest.len() + body)))
 }
 
 /// For probes without the right to see: whether the node is ready, but not why.

@@ -7,9 +7,7 @@ use super::rules::{Access, On};
 
 /// Formats an id as a UUID.
 pub fn uuid(id: &Id) -> String {
-    let hex = |range: std::ops::Range<usize>| {
-        id[range].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
-    };
+    let hex = |range: std::ops::Range<usize>| hex::encode(&id[range]);
     [hex(0..4), hex(4..6), hex(6..8), hex(8..10), hex(10..16)].join("-")
 }
 

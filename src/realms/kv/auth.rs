@@ -260,7 +260,7 @@ impl Auth {
     /// `user.time.signature`, in hexadecimal digits.
     fn token(&self, user: u32, now: Nanos) -> Vec<u8> {
         let body = format!("{user:x}.{:x}", now.0);
-        let digits: String = self.sign(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits: String = hex::encode(self.sign(body.as_bytes()));
         format!("{body}.{digits}").into_bytes()
     }
 

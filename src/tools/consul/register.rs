@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use quorate_wire::response::read_to_close;
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -50,9 +51,8 @@ fn put(mut at: SocketAddr, definition: &Definition) -> io::Result<(u16, String)>
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
     let head = format!("PUT {path} HTTP/1.1\r\nHost: {at}\r\n{token}Connection: close\r\n");
     stream.write_all(format!("{head}Content-Length: {length}\r\n\r\n{body}").as_bytes())?;
-    let mut answer = String::new();
-    stream.take(64 << 10).read_to_string(&mut answer)?;
-    let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
-    let why = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
-    Ok((status.ok_or_else(|| io::Error::other("the response is not HTTP"))?, why.into()))
+    let mut bytes = Vec::new();
+    stream.take(64 << 10).read_to_end(&mut bytes)?;
+    let response = read_to_close(&bytes).map_err(io::Error::other)?;
+    Ok((response.status, String::from_utf8_lossy(&response.body).trim().into()))
 }

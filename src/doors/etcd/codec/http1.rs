@@ -1,11 +1,13 @@
 //! HTTP/1.1 on the gRPC port: reads requests, writes responses and upgrades to WebSocket.
 
-use quorate_wire::chunks::{self, Chunk, take_chunk};
-use quorate_wire::http1::{HEAD_MAX, HEADERS_MAX, Headers};
+use quorate_wire::chunks;
+use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, Requests};
 use quorate_wire::websocket::{self, Socket, reason};
 
 /// The maximum body size: enough for the largest message in base64, plus its JSON.
 pub const BODY_MAX: usize = 4 << 20;
+/// The maximum size of a buffered request, including its head and the framing of its chunks.
+const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
 
 /// The state of an HTTP/1.1 connection, which serves one request at a time.
 #[derive(Default)]
@@ -14,10 +16,7 @@ pub struct Http1 {
     closes: bool,
     /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
     is_old: bool,
-    /// A request whose body comes in chunks, as far as it has come.
-    growing: Option<Box<HttpRequest>>,
-    /// The body was asked for by a client that waits for that.
-    invited: bool,
+    requests: Requests,
     /// Set after an upgrade to WebSocket. The connection then carries the messages of one call.
     pub socket: Option<Socket>,
     /// Whether the current response is chunked.
@@ -49,68 +48,32 @@ pub enum Front {
 impl Http1 {
     /// Takes a request off the front of `input`.
     pub fn take(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Front {
-        if self.growing.is_some() {
-            return self.grow(input);
-        }
-        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-        let mut request = httparse::Request::new(&mut headers);
-        let head = match request.parse(input) {
-            Ok(httparse::Status::Complete(head)) => head,
-            Ok(httparse::Status::Partial) if input.len() < HEAD_MAX => return Front::Need(input.len() + 1),
-            Ok(_) | Err(httparse::Error::TooManyHeaders) => {
-                return Front::Bad(431, "more headers than are taken\n");
-            }
-            Err(_) => return Front::Bad(400, "this is neither gRPC nor HTTP\n"),
-        };
-        let said = Headers(request.headers);
-        let Some((length, in_chunks)) = said.body() else {
-            return Front::Bad(400, "the body's length cannot be known\n");
-        };
-        if length > BODY_MAX {
-            return Front::Bad(413, "a body has at most 4 MiB\n");
-        }
-        let body = input.get(head..head + length);
-        if (in_chunks || body.is_none()) && said.has("expect", "100-continue") && !self.invited {
-            self.invited = true;
-            out.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
-        }
-        let Some(body) = body else { return Front::Need(head + length) };
-        self.is_old = request.version == Some(0);
-        (self.invited, self.in_chunks, self.closes) = (false, false, said.closes(self.is_old));
-        let text = |name| said.all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
-        let mut asked = HttpRequest {
-            verb: request.method.unwrap_or_default().into(),
-            target: request.path.unwrap_or_default().into(),
-            token: Some(said.first("authorization").to_vec()).filter(|token| !token.is_empty()),
+        let mut headers = EMPTY_HEADERS;
+        let Request { method, target, headers, body, closes, is_old } =
+            match self.requests.take(input, &mut headers, BODY_MAX, out) {
+                http1::Front::Whole(request) => request,
+                http1::Front::Need(bytes) if bytes <= REQUEST_MAX => return Front::Need(bytes),
+                http1::Front::Need(_) => return Front::Bad(413, "the request is too large"),
+                http1::Front::Bad(status, why) => return Front::Bad(status, why),
+            };
+        (self.in_chunks, self.closes, self.is_old) = (false, closes, is_old);
+        let text = |name| headers.all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        let mut request = HttpRequest {
+            verb: method.into(),
+            target: target.into(),
+            token: Some(headers.first("authorization").to_vec()).filter(|token| !token.is_empty()),
             origin: text("origin"),
             host: text("host"),
-            body: body.to_vec(),
+            body: body.into_owned(),
         };
-        if said.has("upgrade", "websocket") && asked.target.starts_with("/v3/") {
-            let Some(token) = upgrade(said, out) else {
-                return Front::Bad(400, "a WebSocket handshake needs a key and version 13\n");
+        if headers.has("upgrade", "websocket") && target.starts_with("/v3/") {
+            let Some(token) = upgrade(headers, out) else {
+                return Front::Bad(400, "a WebSocket handshake needs a key and version 13");
             };
             self.socket = Some(Socket::default());
-            (asked.verb, asked.token) = ("POST".into(), token.or(asked.token));
+            (request.verb, request.token) = ("POST".into(), token.or(request.token));
         }
-        *input = &input[head + length..];
-        if in_chunks {
-            self.growing = Some(Box::new(asked));
-            return self.grow(input);
-        }
-        Front::Whole(asked)
-    }
-
-    fn grow(&mut self, input: &mut &[u8]) -> Front {
-        loop {
-            let Some(asked) = &mut self.growing else { return Front::Need(input.len() + 1) };
-            match take_chunk(input, BODY_MAX - asked.body.len()) {
-                Ok(Chunk::Need(bytes)) => return Front::Need(bytes),
-                Ok(Chunk::Bytes(bytes)) => asked.body.extend_from_slice(bytes),
-                Ok(Chunk::Last) => return Front::Whole(*self.growing.take().expect("just seen")),
-                Err(_) => return Front::Bad(400, "the body's chunks are broken, or hold more than 4 MiB\n"),
-            }
-        }
+        Front::Whole(request)
     }
 
     /// Writes a response head. `length` is `None` for a streamed body. `headers` are additional headers.
@@ -185,12 +148,13 @@ pub fn cors_headers(origin: String) -> Vec<(&'static str, String)> {
 
 /// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
 /// the only header in which a browser can send one.
-fn upgrade(said: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
-    let key = said.first("sec-websocket-key");
-    if key.is_empty() || !said.has("connection", "upgrade") || !said.has("sec-websocket-version", "13") {
+fn upgrade(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
+    let key = headers.first("sec-websocket-key");
+    if key.is_empty() || !headers.has("connection", "upgrade") || !headers.has("sec-websocket-version", "13")
+    {
         return None;
     }
-    let protocols = said.first("sec-websocket-protocol");
+    let protocols = headers.first("sec-websocket-protocol");
     let token = protocols.strip_prefix(b"Bearer,").map(|token| token.trim_ascii().to_vec());
     let protocol = if token.is_some() { "Sec-WebSocket-Protocol: Bearer\r\n" } else { "" };
     let head = format!(

@@ -78,6 +78,17 @@ fn an_ambiguous_body_length_closes_the_connection() {
     }
 }
 
+/// A request stays in the input buffer until it is complete, so the framing of its chunks must count towards the limit.
+#[test]
+fn a_chunked_request_is_bounded_with_its_framing() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    let chunks = format!("64;{}\r\n{}\r\n", "x".repeat(100), " ".repeat(100)).repeat(25_000);
+    let request = format!("POST /v3/kv/range HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}");
+    let response = ask(&mut w, conn, request.as_bytes());
+    assert!(response.starts_with("HTTP/1.1 413") && w.net.closed.contains(&conn), "{response}");
+}
+
 /// An HTTP/1.0 client reads until the connection closes, unless both sides agree on keep-alive.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {

@@ -72,9 +72,7 @@ impl Stage {
             }
             [who, "goes"] => self.world.end(self.conns[who]),
             [who, "raw", hex] => {
-                let bytes: Vec<u8> = (0..hex.len() / 2)
-                    .map(|n| u8::from_str_radix(&hex[2 * n..2 * n + 2], 16).unwrap())
-                    .collect();
+                let bytes = hex::decode(hex).unwrap();
                 self.world.bytes(self.conns[who], &bytes);
             }
             [who, what, request, ref rest @ ..] => self.ask(who, what, request.parse().unwrap(), rest),

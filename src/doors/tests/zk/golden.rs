@@ -36,7 +36,7 @@ fn responses_match_a_captured_zookeeper_conversation() {
                 let rest = heard.split_off(heard.len().min(wanted.len()));
                 let same = heard.len() == wanted.len()
                     && heard.iter().zip(&wanted).all(|(got, want)| want.is_none_or(|want| want == *got));
-                assert!(same, "after {asked}:\n reference {hex}\n ours      {}", show(&heard));
+                assert!(same, "after {asked}:\n reference {hex}\n ours      {}", hex::encode(&heard));
                 heard = rest;
                 frames += 1;
             }
@@ -44,8 +44,4 @@ fn responses_match_a_captured_zookeeper_conversation() {
         }
     }
     assert!(heard.is_empty() && frames > 50);
-}
-
-fn show(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

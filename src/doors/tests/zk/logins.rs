@@ -21,7 +21,7 @@ fn bench(config: Config) -> Bench {
 }
 
 fn md5(bytes: &[u8]) -> String {
-    Md5::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Md5::digest(bytes))
 }
 
 /// Builds an RFC 2831 response with the realm and service names of ZooKeeper clients.

@@ -1,7 +1,8 @@
 //! HTTP/1.1 for the simulated Consul clients, without pipelining.
 
-use httparse::Status;
-use quorate_wire::chunks::{Chunk, take_chunk};
+use quorate_wire::response::take_response;
+
+const BODY_MAX: usize = 64 << 20;
 
 pub struct Response {
     pub status: u16,
@@ -28,30 +29,10 @@ pub fn request(method: &str, path: &str, body: &str) -> Vec<u8> {
 
 /// Takes a whole response off the front.
 pub fn take(input: &mut Vec<u8>) -> Result<Option<Response>, String> {
-    let mut headers = [httparse::EMPTY_HEADER; 32];
-    let mut head = httparse::Response::new(&mut headers);
-    let Status::Complete(length) = head.parse(input).map_err(|why| why.to_string())? else { return Ok(None) };
-    let status = head.code.unwrap_or_default();
-    let header = |name: &str| head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-    let number = |name: &str| std::str::from_utf8(header(name)?.value).ok()?.parse::<u64>().ok();
-    let index = number("X-Consul-Index").unwrap_or(0);
-    let mut rest = &input[length..];
-    let mut body = Vec::new();
-    if header("Content-Length").is_some() {
-        let length = number("Content-Length").ok_or("a length that is no number")?;
-        let Some((whole, after)) = rest.split_at_checked(length as usize) else { return Ok(None) };
-        body.extend_from_slice(whole);
-        rest = after;
-    } else {
-        loop {
-            match take_chunk(&mut rest, 1 << 20).map_err(|why| why.to_string())? {
-                Chunk::Need(_) => return Ok(None),
-                Chunk::Bytes(bytes) => body.extend_from_slice(bytes),
-                Chunk::Last => break,
-            }
-        }
-    }
-    let rest = rest.to_vec();
-    *input = rest;
-    Ok(Some(Response { status, index, body }))
+    let mut rest = &input[..];
+    let Some(found) = take_response(&mut rest, BODY_MAX).map_err(|why| why.0)? else { return Ok(None) };
+    let index = found.number("X-Consul-Index").unwrap_or(0);
+    let response = Response { status: found.status, index, body: found.body.into_owned() };
+    *input = rest.to_vec();
+    Ok(Some(response))
 }

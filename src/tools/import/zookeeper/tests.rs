@@ -47,24 +47,20 @@ fn ask(tree: &Tree, code: i32, path: &str) -> Vec<u8> {
     answer.split_off(12)
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// In the same format as the script's.
 fn show(tree: &Tree, path: &str, lines: &mut Vec<String>) {
     let body = ask(tree, op::GET_DATA, path);
     let mut reader = Reader::new(&body);
     let data = reader.bytes().unwrap().map_or("null".into(), |data| match data {
         b"" => "empty".into(),
-        data => hex(data),
+        data => hex::encode(data),
     });
     let stat = Stat::read(&mut reader).unwrap();
     let acl = ask(tree, op::GET_ACL, path);
     let list = Reader::new(&acl).acl_vector().unwrap().unwrap();
     lines.push(format!(
         "{path} {data} {} {} {} {} {} {} {} {} {} {} {} {}",
-        hex(list),
+        hex::encode(list),
         stat.czxid,
         stat.mzxid,
         stat.ctime,
