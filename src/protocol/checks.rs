@@ -1,4 +1,4 @@
-//! What is wrong with a request whatever the state is.
+//! Validation of requests that needs no state.
 
 use super::ops::{
     ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite,
@@ -12,14 +12,14 @@ fn key_fits(key: &[u8]) -> Result<(), Status> {
 }
 
 impl ArchivedWrite {
-    /// What can be refused without looking at the state. The edge asks before it lets a command into the log. `apply` asks
-    /// each operation again, and not for their sum: replicas of two releases must agree.
+    /// The edge runs this check before it admits a command to the log. `apply` checks each operation again, but not the total
+    /// number of steps, because replicas of different releases must agree.
     pub fn check(&self) -> Result<(), Status> {
         self.check_sum()?;
         self.ops.iter().try_for_each(|op| op.check(1))
     }
 
-    /// The same for etcd's clients, whose transactions may in two cases change a key twice.
+    /// Like `check`, with etcd's rules, which in two cases let a transaction change a key twice.
     pub fn check_for_etcd(&self) -> Result<(), Status> {
         self.check_sum()?;
         self.ops.iter().try_for_each(|op| match op {
@@ -38,7 +38,7 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// `level`: the feature level in force. From the second on who has let a transaction in has looked at its keys.
+    /// `level` is the current feature level. From level 2 on, only the door checks a transaction for duplicate keys.
     pub fn check(&self, level: u16) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.lying().check(),
@@ -75,7 +75,7 @@ impl ArchivedRange {
         key_fits(&self.key)
     }
 
-    /// Whether keys may be passed over for their revisions.
+    /// Whether any revision filter is set.
     pub fn filters(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create].iter().any(|bound| *bound != 0)
     }
@@ -91,7 +91,7 @@ impl ArchivedTxn {
         let (mut one, mut many) = ([false], Vec::new());
         let named = match self.nodes.len() {
             0 => return Err(Status::Malformed),
-            1 => &mut one[..], // As most are.
+            1 => &mut one[..], // The common case needs no allocation.
             more => {
                 many.resize(more, false);
                 &mut many[..]
@@ -105,8 +105,8 @@ impl ArchivedTxn {
         if named.contains(&false) { Err(Status::Malformed) } else { Ok(()) }
     }
 
-    /// No branch may put a key twice, or put what it deletes, as far as etcd looks. It does not see a deletion without an
-    /// end, nor a key that a nested transaction deletes behind one that puts it: then a key changes twice in a revision.
+    /// etcd's rule: a branch must not put a key twice, or put a key that it deletes. etcd overlooks deletions without an upper
+    /// bound, and a nested transaction that deletes a key that an earlier one puts. A key then changes twice in one revision.
     fn check_keys(&self) -> Result<(), Status> {
         let root = &self.nodes[0];
         [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.touched(branch).map(|_| ()))
@@ -135,13 +135,13 @@ impl ArchivedTxn {
         Ok(all)
     }
 
-    /// The rule of the first feature level: no key changes twice, whatever way the compares go.
+    /// The rule of feature level 1: no key changes twice, for any outcome of the compares.
     fn check_keys_once(&self) -> Result<(), Status> {
         let root = &self.nodes[0];
         [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.touched_once(branch).map(|_| ()))
     }
 
-    /// `budget`: operations that this level may have. Nodes only name later ones, each once: this ends.
+    /// `budget` limits the operations at this level. The recursion ends because nodes refer only to later nodes, each once.
     fn check_node(&self, at: usize, budget: usize, named: &mut [bool]) -> Result<(), Status> {
         let node = &self.nodes[at];
         let widest = node.compares.len().max(node.then.len()).max(node.otherwise.len());

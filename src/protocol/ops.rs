@@ -1,10 +1,10 @@
-//! What clients ask of the `kv` realm, and the layout of what it answers.
+//! The requests of the `kv` realm, and the layout of its replies.
 //!
 //! **Requests** are rkyv archives without alignment (a command's payload or a query may begin at any byte): the
 //! payload of a `WRITE` command is a `Write`, a query is a `Query`. They are validated wherever they are opened.
 //!
-//! **Replies** have a fixed layout, so that a stored record goes out by copying its parts. A `WRITE` command gets
-//! one reply (see `realms::reply`) for each of its operations, end to end; a query gets one. Bodies:
+//! **Replies** have a fixed layout, so that a stored record can be copied into them. A `WRITE` command gets one reply (see
+//! `reply`) for each of its operations, concatenated. A query gets one reply. The bodies are:
 //!
 //! ```text
 //! Put         records: what was there before, if asked for and any
@@ -29,9 +29,9 @@
 //! ```text
 //! 0 revision u64 | 8 events u32 | 12 length u32: of all events | events
 //! ```
-//! A group of more than `GROUP_BYTES` comes without its events, and their number is `EVENTS_UNTOLD`: `History`
-//! tells them. An event is a record: a put as it was written, a deletion with version, create, lease and value zero. Where
-//! `BEFORE` is set in its flags, another record follows that says what it replaced.
+//! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_UNTOLD`. Watchers then fetch the events with
+//! `History`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty. If the
+//! next record has the flag `BEFORE`, it holds the version that the event replaced.
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -40,49 +40,48 @@ use super::peek;
 pub use super::peek::{Bounds, write_put, write_range};
 pub use super::records::{BEFORE, Found, Group, RECORD, Record};
 
-/// The one kind of command that clients may express: a `Write`.
+/// The only kind of command that clients may encode themselves. Payload: a `Write`.
 pub const WRITE: u8 = 1;
-/// The leader's clock has run out for a lease. Payload: lease u64; from feature level 2 on also when it was last renewed,
-/// u64: one that has been renewed since lives on.
+/// Ends a lease whose timer has expired on the leader. Payload: lease u64. From feature level 2 on, the time of the last renewal
+/// follows as a u64, and the command has no effect if the lease was renewed since.
 pub const EXPIRE: u8 = 2;
-/// Frees a slice of what is compacted. No payload.
+/// Frees a slice of the compacted history. No payload.
 pub const SLICE: u8 = 3;
 /// Sets the budget of the history. Payload: bytes u64.
 pub const BUDGET: u8 = 4;
-/// Starts leases in full. Payload: lease u64 and user u64 each. Reply body: the time to live of each, u64, in seconds; 0: it
-/// is gone; `DENIED`: it is not this user's.
+/// Renews leases. Payload: pairs of lease u64 and user u64. Reply body: for each lease a u64 with its TTL in seconds, 0 if it
+/// does not exist, or `DENIED` if the user may not renew it.
 pub const RENEW: u8 = 5;
 pub const DENIED: u64 = u64::MAX;
 /// Users, roles and permissions. Payload: an `Act`.
 pub const AUTH: u8 = 6;
 /// Alarms, allowance and downgrades. Payload: a `Maintain`.
 pub const MAINTAIN: u8 = 7;
-/// A transaction that is no more than a guarded put; from feature level 2 on. Payload: a `Guarded`. Replies as for `WRITE`.
+/// A transaction that is a single guarded put. Needs feature level 2. Payload: a `Guarded`. Replies as for `WRITE`.
 pub const UPDATE: u8 = 8;
 
-/// A query of this byte, and a `Query::Range` behind it: a picture of all keys, if who asks may read that range; without
-/// one, if it may read all. The answer is no bytes.
+/// The first byte of a query for a picture of all keys. If a `Query::Range` follows, the user needs read permission for that
+/// range; otherwise the user must be root. The answer is a picture instead of bytes.
 pub const PICTURE: u8 = 0xf1;
 
-/// Longest key.
+/// The maximum length of a key.
 pub const KEY_MAX: usize = 16_000;
-/// Compares, and operations of either branch, on one level of a transaction.
+/// The maximum number of compares, and of operations in either branch, on one level of a transaction.
 pub const TXN_MAX: usize = 128;
-/// The same on all levels together, and of all transactions of a command: what is checked in one go must not hold others
-/// up.
+/// The maximum number of compares and operations in a whole command. It bounds the validation, which cannot be interrupted.
 pub const TXN_STEPS_MAX: usize = 2048;
-/// Changes of one revision that are told at once.
+/// The maximum size of one revision's events that are pushed to watchers.
 pub const GROUP_BYTES: usize = 1 << 20;
-/// Stands for the number of events in a group that had more.
+/// The event count of a group whose events were omitted.
 pub const EVENTS_UNTOLD: u32 = u32::MAX;
-/// Longest time to live that a lease may ask for, in seconds.
+/// The maximum TTL of a lease, in seconds.
 pub const TTL_S_MAX: u64 = 9_000_000_000;
-/// The shortest that it is given.
+/// The minimum TTL of a lease. A shorter one is raised to this.
 pub const TTL_S_MIN: u64 = 2;
 
 /// Flags of `Put`, `Delete` and `Range`.
 pub mod flag {
-    /// Return what was there before.
+    /// Return the previous records.
     pub const BEFORE: u16 = 1;
     /// Keep the old value; the key must exist.
     pub const KEEP_VALUE: u16 = 2;
@@ -92,9 +91,9 @@ pub mod flag {
     pub const KEYS_ONLY: u16 = 8;
     /// No records, only their count.
     pub const COUNT_ONLY: u16 = 16;
-    /// From the highest down.
+    /// Sort in descending order.
     pub const DESCEND: u16 = 32;
-    /// Count what lies behind the limit as well.
+    /// Also count the keys beyond the limit.
     pub const COUNT: u16 = 64;
 }
 
@@ -104,12 +103,11 @@ pub mod reply_flag {
     pub const SUCCEEDED: u16 = 1;
     /// There are more records than the limit.
     pub const MORE: u16 = 2;
-    /// A turn's share was visited before the end was reached: count and records are of that part. Ask again from
-    /// the key given, at this reply's revision.
+    /// The reply covers only part of the range, and so does its count. Continue from the returned key, at this reply's revision.
     pub const PARTIAL: u16 = 4;
 }
 
-/// The payload of a `WRITE` command: operations, each a transaction of its own with a revision of its own.
+/// The payload of a `WRITE` command. Each operation is atomic and has its own revision.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Write {
     pub ops: Vec<Op>,
@@ -129,12 +127,12 @@ pub enum Op {
 pub struct Put {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
-    /// 0: none.
+    /// 0 for no lease.
     pub lease: u64,
     pub flags: u16,
 }
 
-/// A put where its bytes lie: in an archive, a command, or a client's request.
+/// A put that borrows its bytes from an archive, a command or a client's request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutRef<'a> {
     pub key: &'a [u8],
@@ -150,7 +148,7 @@ impl ArchivedPut {
     }
 }
 
-/// All keys from `key` to before `end`. No `end`: the key alone. A zero byte for `end`: no upper bound.
+/// Deletes the keys in `key..end`. An empty `end` selects only `key`. An `end` of one zero byte means no upper bound.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Delete {
     pub key: Vec<u8>,
@@ -158,7 +156,7 @@ pub struct Delete {
     pub flags: u16,
 }
 
-/// A range of keys, as in `Delete`. Zeros mean: no limit, no filter, the newest revision, by key.
+/// Reads a range of keys, given as in `Delete`. By default there is no limit and no filter, and the newest revision is read.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Range {
     pub key: Vec<u8>,
@@ -174,14 +172,14 @@ pub struct Range {
 }
 
 impl ArchivedRange {
-    /// It asks for one key as it is, and nothing else.
+    /// Whether this reads the current version of a single key, without options.
     pub fn is_get(&self) -> bool {
         let as_it_is = self.revision == 0 && self.limit == 0 && self.flags == 0;
         self.end.is_empty() && self.sort == ArchivedSort::Key && as_it_is && !self.filters()
     }
 }
 
-/// What a range is ordered by. Other orders than by key hold within one reply: who gets a `PARTIAL` one merges.
+/// The sort order of a range. Orders other than `Key` hold only within one reply, so the client must merge `PARTIAL` replies.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, PartialEq, Eq))]
 pub enum Sort {
@@ -193,7 +191,7 @@ pub enum Sort {
     Value,
 }
 
-/// Nodes of a tree, the root first; a step into a node names one that comes later.
+/// A transaction, as a tree of nodes with the root first. A step may refer only to a later node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Txn {
     pub nodes: Vec<Node>,
@@ -202,7 +200,7 @@ pub struct Txn {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Node {
     pub compares: Vec<Compare>,
-    /// If all compares hold.
+    /// The steps to run if all compares hold.
     pub then: Vec<Step>,
     pub otherwise: Vec<Step>,
 }
@@ -212,11 +210,11 @@ pub enum Step {
     Put(Put),
     Delete(Delete),
     Range(Range),
-    /// Another node of the transaction.
+    /// Runs the nested transaction with this node index.
     Node(u32),
 }
 
-/// Holds if it holds for every key of the range; for none, all but values count as zero.
+/// A condition that must hold for every key of a range. If the range is empty, numbers compare as zero and value tests fail.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct Compare {
     pub key: Vec<u8>,
@@ -243,7 +241,7 @@ pub enum Target {
     Value(Vec<u8>),
 }
 
-/// `lease` 0: the realm chooses.
+/// Grants a lease. If `lease` is 0, the realm chooses the id.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Grant {
     pub lease: u64,
@@ -272,11 +270,11 @@ pub enum Query {
 pub struct History {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    /// The first revision wanted; 0: what comes after this query. Events of one revision are split only if there are more than a turn may visit:
-    /// then `sub` tells how many of it to pass over.
+    /// The first wanted revision, or 0 for the next one. A revision is split only if it has more events than one turn may visit.
+    /// `sub` is then the number of its events to skip.
     pub revision: u64,
     pub sub: u32,
-    /// `BEFORE`, or nothing.
+    /// `BEFORE` or 0.
     pub flags: u16,
 }
 
@@ -285,7 +283,7 @@ impl Write {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
 
-    /// Checks an archive. `None`: it is none.
+    /// Validates an archive. Returns `None` if it is invalid.
     pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
         peek::plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
     }
@@ -309,13 +307,13 @@ impl Query {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
 
-    /// Checks an archive. `None`: it is none.
+    /// Validates an archive. Returns `None` if it is invalid.
     pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
         peek::plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
     }
 }
 
-/// How many answers a refusal of this command takes, if any of its operations adds data; 0 if none does.
+/// The number of replies needed to refuse this command for lack of space, or 0 if the command adds no data.
 pub fn adds(kind: u8, payload: &[u8]) -> u32 {
     if kind == UPDATE {
         return 1;
@@ -407,7 +405,7 @@ mod tests {
         assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner.clone()]), Ok(()));
         let clash = vec![node(vec![Step::Node(1), put("x")], vec![]), inner];
         assert_eq!(check(clash), Err(Status::DuplicateKey));
-        // Of two nested transactions the second may delete what the first has put, not the other way round.
+        // etcd lets a nested transaction delete a key that an earlier one has put, but not the reverse.
         let (puts, deletes) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
         let both = |first: &Node, second: &Node| {
             vec![node(vec![Step::Node(1), Step::Node(2)], vec![]), first.clone(), second.clone()]
@@ -429,7 +427,7 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("")], vec![])]), Err(Status::KeyLength));
     }
 
-    /// One request of 0.9 MB with 20,000 nested puts took half a second in the check of its keys, on every node.
+    /// Regression: checking the keys of a 0.9 MB request with 20,000 nested puts took half a second on every node.
     #[test]
     fn the_largest_transaction_is_checked_quickly() {
         let many = |count: usize| {

@@ -1,11 +1,10 @@
-//! A glance at an archive: a few loads instead of a check of the whole.
+//! Fast paths that read and write the most common archives without rkyv's validator or serializer.
 //!
-//! - The *key* of an archive, for looking ahead. Nothing may depend on what it says: of an archive that is broken, or
-//!   larger than one operation, it may say anything.
-//! - Whether an archive is *plain*: nothing but puts, or a range, lying as our own encoder lays them. Then it is as
-//!   good as one that was checked. (`rkyv` checks byte by byte, which took an eighth of all CPU under small writes.)
-//!
-//! `write_put` and `write_range` lay such archives straight from a request's bytes: nothing is built first.
+//! - `put_key` and `range_key` guess the key of an archive, for prefetching. The result is only a hint: it can be wrong for a
+//!   malformed archive.
+//! - `plain_puts` and `plain_range` recognise *plain* archives: only puts, or one range, in exactly the layout of our encoder.
+//!   Such an archive is valid. rkyv's validation took an eighth of all CPU time under small writes.
+//! - `write_put` and `write_range` write plain archives directly from borrowed bytes.
 
 use std::mem::offset_of;
 
@@ -13,7 +12,7 @@ use super::ops::{ArchivedOp, ArchivedPut, ArchivedQuery, ArchivedRange, Archived
 
 /// The length of an archived vector: a pointer relative to itself, and a count.
 const VECTOR: usize = 8;
-/// In front of an enum's fields.
+/// The size of the tag before an enum's fields.
 const TAG: usize = 1;
 
 /// The key that a write's first operation puts.
@@ -46,8 +45,8 @@ pub fn plain_puts(write: &[u8]) -> Option<&ArchivedWrite> {
     if end != ops || all.len() != count {
         return None;
     }
-    // SAFETY: the root is a vector of `count` operations that fill the archive in front of it; each is a put by its
-    // tag, the bytes of each key and value lie in the archive in front of them, and of numbers any bytes are valid.
+    // SAFETY: the root is a vector of `count` operations that directly precede it. Each has the tag of a put. All keys and values
+    // lie within the archive, before the operations. The other fields are integers, for which any bytes are valid.
     Some(unsafe { rkyv::access_unchecked::<ArchivedWrite>(write) })
 }
 
@@ -61,8 +60,8 @@ pub fn plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
     if bytes != root || query[root] != 0 || sort > ArchivedSort::Value as u8 {
         return None;
     }
-    // SAFETY: the root is a range by its tag, the bytes of key and end lie in front of it, the order is one that
-    // there is, and of numbers any bytes are valid.
+    // SAFETY: the root has the tag of a range, its key and end lie before it, and its sort order is a valid variant. The other
+    // fields are integers, for which any bytes are valid.
     Some(unsafe { rkyv::access_unchecked::<ArchivedQuery>(query) })
 }
 
@@ -83,7 +82,7 @@ fn vector(archive: &[u8], at: usize) -> Option<(usize, usize)> {
     Some((at.checked_add_signed(offset as isize)?, count as usize))
 }
 
-/// Appends what `Op::Put(..).encode()` would make.
+/// Appends an archive equivalent to `Op::Put(..).encode()`.
 pub fn write_put(out: &mut Vec<u8>, key: &[u8], value: &[u8], lease: u64, flags: u16) {
     let start = out.len();
     out.extend_from_slice(key);
@@ -100,7 +99,7 @@ pub fn write_put(out: &mut Vec<u8>, key: &[u8], value: &[u8], lease: u64, flags:
     point(out, root, op, 1);
 }
 
-/// Appends what `Query::Range(..).encode()` would make of this range by key.
+/// Appends an archive equivalent to `Query::Range(..).encode()`, sorted by key.
 pub fn write_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], want: &Bounds) {
     let start = out.len();
     out.extend_from_slice(key);
@@ -119,7 +118,7 @@ pub fn write_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], want: &Bounds) {
     fill(out, range + offset_of!(ArchivedRange, max_create), &want.max_create.to_le_bytes());
 }
 
-/// A range but for its keys: see `ops::Range`.
+/// The options of an `ops::Range`, without its keys and sort order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
     pub revision: u64,
@@ -132,12 +131,12 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Whether keys may be passed over for their revisions.
+    /// Whether any revision filter is set.
     pub fn filters(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create] != [0; 4]
     }
 
-    /// Whether a version of these revisions is wanted.
+    /// Whether a version with these revisions passes the filters.
     pub fn passes(&self, modified: u64, create: u64) -> bool {
         let below = |max: u64, n: u64| max == 0 || n <= max;
         below(self.max_mod, modified)
@@ -147,7 +146,7 @@ impl Bounds {
     }
 }
 
-/// A vector at `at`, of so many items from `target` on.
+/// Writes a vector header at `at` for `count` items that start at `target`.
 fn point(out: &mut [u8], at: usize, target: usize, count: usize) {
     fill(out, at, &(target as i32 - at as i32).to_le_bytes());
     fill(out, at + 4, &(count as u32).to_le_bytes());
@@ -210,7 +209,7 @@ mod tests {
             let bytes = |rng: &mut Rng, most| vec![rng.next_u64() as u8; rng.below(most) as usize];
             let (key, value) = (bytes(&mut rng, 30), bytes(&mut rng, 90));
             let (lease, flags) = (rng.next_u64(), rng.next_u64() as u16);
-            // In a lane's memory, behind other commands.
+            // As in a lane's buffer, other commands come first.
             let mut out = bytes(&mut rng, 9);
             let start = out.len();
             write_put(&mut out, &key, &value, lease, flags);

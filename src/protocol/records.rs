@@ -1,16 +1,16 @@
-//! What lies in replies and changes, for those who read them. The layouts are told in `ops`.
+//! Parsers for the contents of replies and changes. `ops` documents the layouts.
 
-/// Flag of a record within changes: it is what the event before it replaced.
+/// Marks a record as the version that the preceding event replaced.
 pub const BEFORE: u16 = 1;
 
-/// One key's state, as it lies in a reply.
+/// One version of a key, borrowed from a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
     pub modified: u64,
     pub create: u64,
-    /// 0: deleted.
+    /// 0 in a deletion.
     pub version: u64,
     pub lease: u64,
     pub flags: u16,
@@ -20,7 +20,7 @@ pub struct Record<'a> {
 pub const RECORD: usize = 40;
 
 impl<'a> Record<'a> {
-    /// Takes one record off the front. `None`: the end, or bytes that are none.
+    /// Takes one record off the front. Returns `None` if the input is empty or truncated.
     pub fn take(input: &mut &'a [u8]) -> Option<Record<'a>> {
         let (head, rest) = input.split_first_chunk::<RECORD>()?;
         let word = |at: usize| head[at..at + 8].try_into().map(u64::from_le_bytes).ok();
@@ -39,7 +39,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Takes an event off the front of a group, and what it replaced, if that is told.
+    /// Takes an event off the front of a group, with the previous version if that is included.
     pub fn take_event(input: &mut &'a [u8]) -> Option<(Record<'a>, Option<Record<'a>>)> {
         let event = Record::take(input)?;
         let mut rest = *input;
@@ -50,7 +50,7 @@ impl<'a> Record<'a> {
         Some((event, before))
     }
 
-    /// Nothing but a key.
+    /// A record that has only a key.
     pub fn of(key: &'a [u8]) -> Record<'a> {
         Record { key, value: &[], modified: 0, create: 0, version: 0, lease: 0, flags: 0 }
     }
@@ -106,7 +106,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The body of a `Range` reply, taken apart.
+/// The parsed body of a `Range` reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found<'a> {
     /// Keys in the range, or in the part that was visited.
@@ -114,7 +114,7 @@ pub struct Found<'a> {
     pub records: u32,
     /// See `Record::all`.
     pub bytes: &'a [u8],
-    /// Where to go on; empty if this is all.
+    /// The key from which to continue. Empty if the range is complete.
     pub next: &'a [u8],
 }
 

@@ -1,4 +1,4 @@
-//! How a reply of the native protocol begins, whatever realm it comes from.
+//! The header that all replies of the native protocol share.
 //!
 //! ```text
 //! 0 status u16 | 2 flags u16 | 4 length u32: of the body | 8 revision u64: the realm's, when it answered
@@ -8,7 +8,7 @@
 /// Bytes before the body.
 pub const HEAD: usize = 16;
 
-/// How it went. Numbers are wire format: add, never change.
+/// The result of a request. The numbers are part of the wire format and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[repr(u16)]
 pub enum Status {
@@ -140,7 +140,7 @@ impl Status {
     }
 }
 
-/// A reply taken apart.
+/// A parsed reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply<'a> {
     pub status: Status,
@@ -150,7 +150,7 @@ pub struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
-    /// Takes one reply off the front of `input`. `None`: these bytes are none.
+    /// Takes one reply off the front of `input`. Returns `None` if it is incomplete or invalid.
     pub fn take(input: &mut &'a [u8]) -> Option<Reply<'a>> {
         let (head, rest) = input.split_first_chunk::<HEAD>()?;
         let status = Status::from_code(u16::from_le_bytes([head[0], head[1]]))?;
@@ -168,7 +168,7 @@ pub fn bare(out: &mut Vec<u8>, status: Status, revision: u64) {
     finish(out, start, status, 0, revision);
 }
 
-/// Makes room for the head; the caller appends the body, then calls `finish` with what this returned.
+/// Reserves space for a header. Append the body, then pass the returned offset to `finish`.
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD]);

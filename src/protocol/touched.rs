@@ -1,5 +1,5 @@
-//! Which keys a branch of a transaction may change, whatever way its compares go: none may be put twice, or put and
-//! deleted. Joined smaller into larger, so that the largest transaction costs little more than its keys do.
+//! The set of keys that a branch of a transaction may change. It detects keys that are put twice, or both put and deleted.
+//! Merging the smaller set into the larger keeps the cost close to linear.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,9 +12,9 @@ pub type Span<'a> = (&'a [u8], &'a [u8]);
 #[derive(Default)]
 pub struct Touched<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// Deleted one by one.
+    /// Single deleted keys.
     points: BTreeSet<&'a [u8]>,
-    /// Deleted ranges, none of which touches another: from, and the end, where there is one.
+    /// Disjoint deleted ranges, from their start to their optional end.
     ranges: BTreeMap<&'a [u8], Option<&'a [u8]>>,
 }
 
@@ -34,7 +34,7 @@ impl<'a> Touched<'a> {
         Ok(())
     }
 
-    /// What a nested transaction may change, in either branch.
+    /// Adds both branches of a nested transaction, by etcd's rule.
     pub fn nest(&mut self, then: Touched<'a>, otherwise: Touched<'a>) -> Result<(), Status> {
         let clashes = |key: &&&'a [u8]| self.puts.contains(**key) || self.deletes(key);
         let mut elsewhere = otherwise.puts.iter().filter(|key| !then.puts.contains(**key));
@@ -46,7 +46,7 @@ impl<'a> Touched<'a> {
         Ok(())
     }
 
-    /// What another step of the same branch changes, too.
+    /// Adds the keys of another step of the same branch. Fails on a conflict.
     pub fn join(&mut self, mut other: Touched<'a>) -> Result<(), Status> {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -59,7 +59,7 @@ impl<'a> Touched<'a> {
         Ok(())
     }
 
-    /// What is changed instead, in the other branch of a nested transaction.
+    /// Adds the keys of the alternative branch, which cannot conflict.
     pub fn or(&mut self, mut other: Touched<'a>) {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -104,10 +104,10 @@ impl<'a> Touched<'a> {
                 return;
             }
             [0] => None,
-            _ if end <= from => return, // No key at all.
+            _ if end <= from => return, // An empty range.
             _ => Some(end),
         };
-        // Those that it meets become one with it.
+        // Merge the ranges that overlap or adjoin the new one.
         while let Some((&other, &its_end)) = self.last_met(end)
             && its_end.is_none_or(|its_end| its_end >= from)
         {
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::ops::within;
 
-    /// The same by looking at every pair.
+    /// A reference implementation that compares every pair.
     #[derive(Clone, Default)]
     struct Slow {
         puts: Vec<Vec<u8>>,

@@ -1,7 +1,7 @@
-//! Which history the leader compacts by itself, and when: etcd's rules, in the cluster's time.
+//! Schedules automatic compaction by age or by number of revisions. It follows etcd's rules and uses the cluster's time.
 //!
-//! Every node keeps count, from the commands that it applies: whoever comes to lead knows what was there how long ago. None of
-//! this is replicated; what follows from it is a compaction like any other.
+//! Every node samples the revision as it applies commands, so a new leader knows how old the history is. The samples are not
+//! replicated. The leader proposes an ordinary compaction.
 
 use std::collections::VecDeque;
 
@@ -9,22 +9,22 @@ use quorate_base::Nanos;
 
 use super::maintenance::Keep;
 
-/// History of more than an hour is compacted every hour, less of it as often as it is long.
+/// The interval between compactions equals the retention time, up to this maximum of one hour.
 const SPAN_MAX: u64 = 3_600_000_000_000;
-/// So often is looked in that time.
+/// The number of samples in each such interval.
 const LOOKS: u64 = 10;
-/// And so often at the number of revisions.
+/// The interval between compactions when retention is by number of revisions.
 const COUNT_EVERY: u64 = 300_000_000_000;
 
 pub struct Ageing {
     keep: Keep,
-    /// The revision at each of the last looks.
+    /// The most recent samples of the revision.
     past: VecDeque<u64>,
     looked: Nanos,
-    /// 0: as soon as anybody knows what time it is; `Nanos::MAX`: never.
+    /// The time of the next sample: 0 before the first one, and `Nanos::MAX` if sampling is off.
     next: Nanos,
     rests_until: Nanos,
-    /// What may go, as of the last look.
+    /// The revision to compact to, as of the last sample.
     old: u64,
 }
 
@@ -41,12 +41,12 @@ impl Ageing {
         }
     }
 
-    /// The next look.
+    /// The time of the next sample.
     pub fn next(&self) -> Nanos {
         self.next
     }
 
-    /// It is this time, and the revision is what it was all the time since the last call.
+    /// Advances to `now`. The revision has been `revision` since the previous call.
     #[inline]
     pub fn pass(&mut self, now: Nanos, revision: u64) {
         if now >= self.next {
@@ -55,7 +55,7 @@ impl Ageing {
     }
 
     fn look(&mut self, now: Nanos, revision: u64) {
-        // How much must have passed before the first compaction, time between two looks, and how many are remembered.
+        // The delay before the first compaction, the interval between samples, and the number of samples to keep.
         let (span, pause, looks) = match self.keep {
             Keep::Span(span) => {
                 let pause = (span.min(SPAN_MAX) / LOOKS).max(1);
@@ -66,7 +66,7 @@ impl Ageing {
         if self.next == Nanos(0) {
             (self.next, self.rests_until) = (now, now.plus(Nanos(span)));
         }
-        // Looks before these would be forgotten again.
+        // Skip samples that would be discarded anyway.
         let first = Nanos(now.0.saturating_sub(pause.saturating_mul(looks)));
         self.next = self.next.max(first);
         while self.next <= now {
@@ -82,12 +82,12 @@ impl Ageing {
         }
     }
 
-    /// Leader only: up to which revision it should compact, if there is anything to compact there.
+    /// Leader only: the revision to compact to, if a compaction is due.
     pub fn old(&self) -> Option<u64> {
         (self.looked >= self.rests_until).then_some(self.old)
     }
 
-    /// Leader only: it has asked for that.
+    /// Leader only: starts the next interval after a compaction was proposed.
     pub fn rest(&mut self) {
         let pause = match self.keep {
             Keep::Span(span) => span.min(SPAN_MAX),
@@ -103,7 +103,7 @@ mod tests {
 
     const MINUTE: u64 = 60_000_000_000;
 
-    /// One revision a minute from minute 0 on; in which minute a leader compacts, and to which revision.
+    /// Simulates one revision per minute. Returns the minute and revision of each compaction.
     fn compactions(keep: Keep, minutes: u64) -> Vec<(u64, u64)> {
         let (mut ageing, mut compacted, mut all) = (Ageing::new(keep), 0, Vec::new());
         for minute in 0..minutes {
@@ -117,7 +117,7 @@ mod tests {
         all
     }
 
-    /// As etcd 3.7 does it: what is kept is never less than was asked for, and up to a tenth of an hour more.
+    /// As in etcd 3.7, a compaction keeps at least the configured time, and at most six minutes more.
     #[test]
     fn history_is_kept_for_the_configured_retention() {
         let ten = compactions(Keep::Span(10 * MINUTE), 41);
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(compactions(Keep::All, 1_000), []);
     }
 
-    /// A follower hears nothing while nobody writes, and a node that was down forgets.
+    /// An idle follower applies no commands for a long time, and a restarted node has no samples.
     #[test]
     fn history_ages_during_idle_periods() {
         let mut ageing = Ageing::new(Keep::Span(10 * MINUTE));

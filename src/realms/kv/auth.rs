@@ -1,8 +1,8 @@
-//! Who may do what with keys: users, roles, and the ranges that a role may read or write.
+//! Users, roles, and the key ranges that a role may read or write.
 //!
-//! All of it is replicated, and every command and query says on whose behalf it comes: a user's number, which a token
-//! stands for. It is decided where it is carried out (`rights`), so a right that is taken away is gone for all that comes
-//! behind in the log. A user's number changes with the password: what was known by the old one ends.
+//! All of this is replicated. Every command and query carries the id of its user. Permissions are checked at execution (see
+//! `rights`), so a revocation affects every later command in the log. A password change gives the user a new id, which
+//! invalidates the old tokens.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use super::rights::Rights;
 use super::store::META;
 use crate::reply::{self, Status};
 
-/// What an administrator asks, or a door on a client's behalf. Payload of an `AUTH` command.
+/// The payload of an `AUTH` command, from an administrator or from a door that authenticates a client.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Act {
-    /// `secret` signs tokens from here on.
+    /// Enables authentication. `secret` becomes the key that signs tokens.
     Enable {
         secret: [u8; 32],
     },
@@ -68,40 +68,40 @@ pub enum Act {
         name: Vec<u8>,
     },
     RoleList,
-    /// The hash that a password is compared with. Never asked for a client's eyes.
+    /// Returns a user's password hash to a door, which must never send it to a client.
     Hash {
         name: Vec<u8>,
     },
-    /// A token for whoever has shown the password with this hash.
+    /// Issues a token after a door has verified the password against `hash`.
     Login {
         name: Vec<u8>,
         hash: Vec<u8>,
     },
-    /// Whom a token stands for: reply body `user u32`.
+    /// Looks up the user of a token. Reply body: `user u32`.
     Resolve {
         token: Vec<u8>,
     },
-    /// Who has this name, which somebody else vouches for: reply body `user u32 | revision u64`. `hash`: of the password that
-    /// was shown, if one was.
+    /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the door verified a password,
+    /// `hash` is the hash that it used.
     Who {
         name: Vec<u8>,
         hash: Option<Vec<u8>>,
     },
 }
 
-/// Keys from `key` to `end`, as `ops::Delete` has them.
+/// A permission on a range of keys, given as in `ops::Delete`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permission {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    /// 0: to read; 1: to write; 2: both.
+    /// 0 for read, 1 for write, 2 for both.
     pub kind: u8,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 struct User {
     id: u32,
-    /// Empty: no password lets in.
+    /// Empty if the user cannot log in with a password.
     hash: Vec<u8>,
     roles: Vec<Vec<u8>>,
 }
@@ -111,7 +111,7 @@ struct Role {
     permissions: Vec<Permission>,
 }
 
-/// In `META`: everything but users and roles.
+/// The global auth settings, stored in `META`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 struct Settings {
     enabled: bool,
@@ -126,27 +126,27 @@ impl Default for Settings {
     }
 }
 
-/// A user as it was elsewhere, or is to be there: name, hash of the password, roles.
+/// A user for import or export: name, password hash and roles.
 pub type UserOf<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
 
-/// As the tables have it, for looking up.
+/// A decoded copy of the auth records in `META`.
 #[derive(Default)]
 pub struct Auth {
     settings: Settings,
     users: BTreeMap<Vec<u8>, User>,
     roles: BTreeMap<Vec<u8>, Role>,
-    /// What each user may, over all roles.
+    /// The merged permissions of each user's roles, by user id.
     rights: BTreeMap<u32, Rights>,
 }
 
-/// A door that asks for itself, not for a client: it may do everything. No client can say that it is this one.
+/// The user id of a door's internal requests, which bypass permission checks. A client cannot claim it.
 pub const ITSELF: u32 = u32::MAX;
 
 const ROOT: &[u8] = b"root";
-/// How long a token is good.
+/// The lifetime of a token.
 const TOKEN_LIFE: Nanos = Nanos(24 * 3_600_000_000_000);
 
-/// Tags of records in `META`; the realm's own has another.
+/// The key prefixes of auth records in `META`.
 mod tag {
     pub const SETTINGS: u8 = b'A';
     pub const USER: u8 = b'U';
@@ -172,7 +172,7 @@ impl Act {
         rkyv::from_bytes::<Act, Failure>(payload).ok()
     }
 
-    /// Needs no role: who asks says who he is, or learns only of himself.
+    /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
     fn is_open(&self) -> bool {
         matches!(
             self,
@@ -208,13 +208,13 @@ impl Auth {
         self.roles.insert(name.to_vec(), Role { permissions });
     }
 
-    /// As it was elsewhere. Tokens are signed with a new secret.
+    /// Sets imported settings. `secret` is the new key that signs tokens.
     pub fn set(&mut self, enabled: bool, revision: u64, secret: [u8; 32]) {
         let next_user = self.settings.next_user;
         self.settings = Settings { enabled, revision: revision.max(1), next_user, secret };
     }
 
-    /// From the table, after it was loaded.
+    /// Decodes the auth records of a loaded table.
     pub fn rebuild(table: &Table) -> Option<Auth> {
         let mut auth = Auth::default();
         if let Some(stored) = table.get(&[tag::SETTINGS]) {
@@ -235,7 +235,7 @@ impl Auth {
         Some(auth)
     }
 
-    /// What follows from users and roles.
+    /// Recomputes `rights` from the users and roles.
     pub(super) fn derive(&mut self) {
         self.rights.clear();
         for user in self.users.values() {
@@ -276,7 +276,7 @@ impl Auth {
 }
 
 impl Kv {
-    /// Carries out an `AUTH` command. True: rights have changed, and watches must be looked at again.
+    /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
     pub(super) fn act(&mut self, user: u32, payload: &[u8], now: Nanos, out: &mut Vec<u8>) -> bool {
         let before = self.auth.settings.revision;
         let was_on = self.auth.is_on();
@@ -457,7 +457,7 @@ impl Kv {
         Ok(())
     }
 
-    /// Brings the table up to date: changes are rare, and all of it is small.
+    /// Rewrites all auth records in the table. They are small and change rarely.
     pub(super) fn keep_auth(&mut self) {
         let (auth, table) = (&self.auth, &mut self.store.tables[META]);
         let stored: Vec<Vec<u8>> =

@@ -1,5 +1,5 @@
-//! All changes that a picture has, in order: what is hashed and exported. Behind the last compaction that is every change;
-//! up to it, what was the newest version of its key.
+//! Walks the history of a picture in order, for hashes and exports. The walk yields each key's version at the compaction
+//! revision, and then every later change.
 
 use std::ops::Bound;
 
@@ -12,18 +12,18 @@ use super::store::{Change, KEYS, Revision};
 pub struct Past<'a> {
     pub revision: Revision,
     pub is_deletion: bool,
-    /// What it has made of the key; of a deletion only the key counts.
+    /// The resulting version. For a deletion, only the key is meaningful.
     pub record: Record<'a>,
 }
 
-/// How far somebody has gone through the changes. The first walk finds out what lies where, the next ones need not.
+/// The position of a walk. The first pass builds an index, which later passes reuse.
 #[derive(Debug, Default)]
 pub struct Walk {
-    /// What is older than the compacted revision, in order.
+    /// The versions at the compaction revision, in revision order.
     older: Vec<(Revision, Box<[u8]>)>,
-    /// For each later change how far behind it lies the next one of its key; 0: it is the last.
+    /// For each change after the compaction, the distance to the next change of its key, or 0 if there is none.
     next: Vec<u32>,
-    /// The first later change.
+    /// The number of the first change after the compaction.
     first: u64,
     stage: Stage,
 }
@@ -32,9 +32,9 @@ pub struct Walk {
 enum Stage {
     #[default]
     Begin,
-    /// Gathers the older ones, from this key on.
+    /// Fills `older`, starting at this key.
     Gather(Vec<u8>),
-    /// Links the later ones, from this one on.
+    /// Fills `next`, starting at this change.
     Link(u64),
     Older(usize),
     /// The next change, and the first one of its revision.
@@ -42,14 +42,14 @@ enum Stage {
 }
 
 impl Walk {
-    /// Once more from the first change.
+    /// Restarts at the first change and keeps the index.
     pub fn rewind(&mut self) {
         self.stage = Stage::Older(0);
     }
 }
 
 impl Picture {
-    /// Goes on through the changes, as far as the visits reach. True: that was the last.
+    /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
     pub fn walk(&self, walk: &mut Walk, visits: &mut usize, mut each: impl FnMut(&Past<'_>)) -> bool {
         while *visits > 0 {
             match std::mem::take(&mut walk.stage) {
@@ -97,7 +97,7 @@ impl Picture {
                     let Some(entry) = self.store.trail.entry(at) else { return true };
                     let change = Change::of(entry);
                     if change.revision > self.store.revision {
-                        return true; // A command under way.
+                        return true; // The change belongs to an unfinished command.
                     }
                     let before = at.checked_sub(1).and_then(|before| self.store.trail.entry(before));
                     let is_same = before.is_some_and(|before| Change::of(before).revision == change.revision);
@@ -128,13 +128,13 @@ impl Picture {
         false
     }
 
-    /// At this revision the key exists, and this change has made it what it is.
+    /// Whether this change produced the version that its key has at `revision`.
     pub fn is_newest(&self, past: &Past<'_>, revision: u64) -> bool {
         let now = self.store.at(past.record.key, revision);
         !past.is_deletion && now.is_some_and(|now| (now.modified(), now.sub()) == past.revision)
     }
 
-    /// Every lease, and the seconds that it was granted.
+    /// Every lease with its granted TTL in seconds.
     pub fn all_leases(&self) -> impl Iterator<Item = (u64, u64)> {
         self.store.tables[super::LEASES].ascend(Bound::Unbounded).filter_map(|(key, value)| {
             let id = key.to_vec().try_into().map(u64::from_be_bytes).ok()?;

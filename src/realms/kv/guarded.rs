@@ -1,8 +1,8 @@
-//! The write that most others come as: put a key if its last change had this revision, else get it.
+//! The guarded put: write a key if it has a given mod revision, and otherwise optionally read it.
 //!
-//! Kubernetes' storage writes in no other way. As a transaction it would hold its key three times, and lists of one. From
-//! feature level 2 on the log has a command of its own for it (`ops::UPDATE`), half as long and done in one go; doors find
-//! these among transactions, and the reply is that of the transaction.
+//! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times.
+//! From feature level 2 on, doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
+//! no plan. Its reply equals that of the transaction.
 
 use quorate_state::Command;
 
@@ -22,16 +22,16 @@ use crate::{Effects, Flow};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Guarded<'a> {
     pub put: PutRef<'a>,
-    /// Of the key's last change; 0: it must not exist.
+    /// The expected mod revision, or 0 if the key must not exist.
     pub revision: u64,
-    /// Otherwise it is read.
+    /// Whether to read the key if the guard fails.
     pub gets: bool,
 }
 
 const HEAD: usize = 24;
 
 impl<'a> Guarded<'a> {
-    /// Whether a write is no more than that.
+    /// Recognises a write that consists of one guarded put.
     pub fn of(write: &'a ArchivedWrite) -> Option<Guarded<'a>> {
         let [ArchivedOp::Txn(txn)] = &write.ops[..] else { return None };
         let [node] = &txn.nodes[..] else { return None };
@@ -49,7 +49,7 @@ impl<'a> Guarded<'a> {
         same.then_some(Guarded { put, revision: revision.to_native(), gets })
     }
 
-    /// The transaction that it stands for.
+    /// The equivalent transaction.
     pub fn to_op(self) -> Op {
         let PutRef { key, value, lease, flags } = self.put;
         let key = key.to_vec();
@@ -74,7 +74,7 @@ impl<'a> Guarded<'a> {
         out.extend_from_slice(value);
     }
 
-    /// `None`: it is none.
+    /// Returns `None` if the payload is malformed.
     pub fn open(payload: &'a [u8]) -> Option<Guarded<'a>> {
         let (head, body) = payload.split_first_chunk::<HEAD>()?;
         let word = |at: usize| head[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
@@ -86,7 +86,7 @@ impl<'a> Guarded<'a> {
 }
 
 impl Kv {
-    /// The same as its transaction would do, and say.
+    /// Executes an `UPDATE` command, with the same effects and reply as the equivalent transaction.
     pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Flow {
         let mut run = self.run.take().unwrap_or_else(|| self.begin_run());
         let asked = Guarded::open(command.payload).ok_or(Status::Malformed);

@@ -1,4 +1,4 @@
-//! The state as it was elsewhere: changes in their order, leases, users and roles.
+//! Builds the realm from imported changes, leases, users and roles.
 
 use quorate_base::Nanos;
 
@@ -8,7 +8,7 @@ use super::lease::Term;
 use super::store::LEASES;
 use super::{Kv, lease};
 
-/// Changes freed at a time, once all are there.
+/// The number of changes that `finish` frees in one step.
 const SLICE: usize = 10_000;
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// The next change.
+    /// Adds a change. Changes must arrive in revision order.
     pub fn change(&mut self, past: &Past<'_>) {
         let (kv, record) = (&mut self.kv, &past.record);
         kv.store.revision = kv.store.revision.max(past.revision.0);
@@ -30,7 +30,7 @@ impl Import {
         kv.attach(record.key, before.map_or(0, |before| before.lease), lease);
     }
 
-    /// It starts in full.
+    /// Adds a lease, which starts with its full TTL.
     pub fn lease(&mut self, id: u64, ttl_s: u64) {
         Term { ttl_s, renewed: Nanos(0) }.put(id, &mut self.kv.store.tables[LEASES]);
         self.kv.timers.set(id, lease::span(ttl_s), Nanos(0));
@@ -40,7 +40,7 @@ impl Import {
         &mut self.kv.auth
     }
 
-    /// All is there. The revision is at least this one; nothing below `compacted` can be read.
+    /// Completes the import. The store's revision becomes at least `revision`, and history below `compacted` is dropped.
     pub fn finish(mut self, revision: u64, compacted: u64) -> Kv {
         let kv = &mut self.kv;
         kv.store.revision = kv.store.revision.max(revision).max(compacted);

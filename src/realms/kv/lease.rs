@@ -1,7 +1,6 @@
-//! Leases: a time to live, and the keys that go with it.
+//! Leases and their attached keys.
 //!
-//! What is replicated is that a lease exists, its span, and its keys. How long it has left is the leader's
-//! knowledge; that it is over becomes true by a command.
+//! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease by proposing a command.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
@@ -14,7 +13,7 @@ use super::{Kv, VISITS};
 use crate::reply::{self, Status};
 use crate::{Effects, Flow};
 
-/// The table's key for a key of a lease.
+/// The key in `ATTACHED` that links `key` to `lease`.
 pub(super) fn attached(lease: u64, key: &[u8]) -> Vec<u8> {
     [&lease.to_be_bytes()[..], key].concat()
 }
@@ -23,16 +22,16 @@ pub(super) fn span(ttl_s: u64) -> Nanos {
     Nanos(ttl_s.saturating_mul(1_000_000_000))
 }
 
-/// What the table has of a lease.
+/// A lease's record in `LEASES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Term {
     pub ttl_s: u64,
-    /// By the cluster's time; 0: never through the log.
+    /// The cluster time of the last `RENEW` command, or 0 if there was none.
     pub renewed: Nanos,
 }
 
 impl Term {
-    /// `ttl_s u64`, and behind it `renewed u64`, if it is not 0.
+    /// Decodes `ttl_s u64`, followed by `renewed u64` unless that is 0.
     pub fn decode(stored: &[u8]) -> Option<Term> {
         let (words, []) = stored.as_chunks::<8>() else { return None };
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -51,12 +50,12 @@ impl Kv {
         Term::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)
     }
 
-    /// The time to live that was granted, in seconds. `None`: no such lease.
+    /// The granted TTL in seconds, or `None` if the lease does not exist.
     pub(super) fn lease_ttl(&self, lease: u64) -> Option<u64> {
         self.term(lease).map(|term| term.ttl_s)
     }
 
-    /// Payload and reply are told at `ops::RENEW`.
+    /// Executes an `ops::RENEW` command.
     pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, reply: &mut Vec<u8>) -> Flow {
         let mut run = self.run.take().unwrap_or_else(|| {
             let mut run = self.begin_run();
@@ -94,11 +93,11 @@ impl Kv {
 
     fn start_timer(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
         if !self.timers.touch(lease, now) {
-            self.timers.set(lease, span(ttl_s), now); // Its end was proposed already, and is void.
+            self.timers.set(lease, span(ttl_s), now); // An expiry was proposed, but will have no effect.
         }
     }
 
-    /// Payload: see `ops::EXPIRE`.
+    /// Executes an `ops::EXPIRE` command.
     pub(super) fn on_expire(&mut self, payload: &[u8], effects: &mut Effects) -> Flow {
         let (words, _) = payload.as_chunks::<8>();
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -109,7 +108,7 @@ impl Kv {
         if self.maintenance.has(alarm::CORRUPT)
             && let Some(term) = self.term(lease)
         {
-            self.start_timer(lease, term.ttl_s, self.heard_of); // It may not end as long as no key may change.
+            self.start_timer(lease, term.ttl_s, self.heard_of); // The alarm forbids deleting keys: retry later.
             reply::bare(&mut effects.reply, Status::Corrupt, self.store.revision);
             return Flow::Done;
         }
@@ -123,7 +122,7 @@ impl Kv {
         self.expire(lease, effects)
     }
 
-    /// Returns the lease and the seconds it got.
+    /// Returns the lease id and the granted TTL in seconds.
     pub(super) fn grant(&mut self, lease: u64, ttl_s: u64, now: Nanos) -> Result<(u64, u64), Status> {
         if ttl_s > TTL_S_MAX {
             return Err(Status::LeaseTooLong);
@@ -139,11 +138,11 @@ impl Kv {
         Ok((lease, ttl_s))
     }
 
-    /// A number above 0, within an i64, that no lease has.
+    /// Picks an unused lease id that is a positive i64.
     fn next_lease(&mut self) -> u64 {
         loop {
             self.granted += 1;
-            // Spread, so that they are not mistaken for counters that begin anew elsewhere.
+            // Scramble the counter, so that ids do not look like small sequence numbers.
             let mixed = self.granted.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let lease = (mixed ^ mixed >> 29) & (i64::MAX as u64);
             if lease != 0 && self.lease_ttl(lease).is_none() {

@@ -1,7 +1,7 @@
-//! What etcd's operators set and look at: alarms, the quota, how much history is kept, a downgrade that is announced.
+//! Alarms, the quota, history retention and downgrades.
 //!
-//! All of it is replicated, and so is what the quota counts: every member refuses the same write. Whether the disks have
-//! room is the leader's knowledge, and decided before a command is in the log (see `realms::refuse`).
+//! These settings and the size that the quota limits are replicated, so all members refuse the same writes. Disk space is
+//! different: the leader checks it before a command enters the log (see `realms::refuse`).
 
 use quorate_state::Table;
 use rkyv::rancor::Failure;
@@ -14,18 +14,17 @@ use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
 use crate::reply::{self, Status};
 
-/// What an operator asks, or a door for its node. Payload of a `MAINTAIN` command; the reply's body has the alarms that it is
-/// about, as `Query::Totals` has them.
+/// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Maintain {
-    /// Those of this kind; 0: all.
+    /// Lists the alarms of this kind, or all alarms if it is 0.
     Alarms {
         kind: u64,
     },
     Raise(Alarm),
     Clear(Alarm),
     Allow(Allowance),
-    /// Members are to go back to this minor version of etcd; 0: no more. `tries`: only whether that may be asked.
+    /// Announces a downgrade to this minor version of etcd, or cancels it with 0. With `tries`, only validates the request.
     Downgrade {
         minor: u64,
         tries: bool,
@@ -35,58 +34,58 @@ pub enum Maintain {
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
     pub kind: u64,
-    /// By its id among etcd's clients, who may name any.
+    /// An etcd member id. Clients may pass any value.
     pub member: u64,
 }
 
-/// Kinds of alarms, as etcd counts them.
+/// The kinds of alarms, with etcd's numbers.
 pub mod alarm {
-    /// What adds data is refused.
+    /// Writes that add data are refused.
     pub const NO_SPACE: u64 = 1;
-    /// No key and no lease changes.
+    /// All changes to keys and leases are refused.
     pub const CORRUPT: u64 = 2;
 }
 
-/// What bounds the keys and their history.
+/// The quota and the history retention.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// Bytes that all versions of all keys may have; 0: any number. Who would exceed it raises the alarm.
+    /// The maximum size of all versions of all keys, or 0 for no limit. A write that would exceed it raises `NO_SPACE`.
     pub quota: u64,
     pub keep: Keep,
-    /// Whose word this is: the alarm names this member.
+    /// The member that proposed these settings. The alarm names it.
     pub member: u64,
 }
 
-/// How much history there is before the leader compacts it.
+/// How much history the leader keeps when it compacts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Keep {
-    /// What its budget has room for. Without a compaction writes are refused then, but no alarm is raised.
+    /// As much as the budget allows. If the budget runs out, writes are refused without an alarm.
     #[default]
     Budget,
     /// All, until a client compacts.
     All,
-    /// What was there so many nanoseconds ago, and since.
+    /// The history of this many nanoseconds.
     Span(u64),
-    /// So many revisions.
+    /// This many revisions.
     Revisions(u64),
 }
 
-/// As the table has it, but for what follows from it.
+/// The maintenance record in `META`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Maintenance {
-    /// In order.
+    /// Sorted.
     pub alarms: Vec<Alarm>,
     pub allowance: Allowance,
     /// See `Maintain::Downgrade`.
     pub downgrade: u64,
 }
 
-/// In `META`.
+/// The record's key in `META`.
 const TAG: &[u8] = b"L";
-/// Nobody has so many members: more alarms are not taken.
+/// The maximum number of alarms. Further ones are ignored.
 const ALARMS_MAX: usize = 1_000;
 
-/// What a write adds at most, as etcd estimates it: a key's records, and a lease.
+/// etcd's estimates of the overhead of a put and of a lease, in bytes.
 const KEY_COST: u64 = 256;
 const LEASE_COST: u64 = 64;
 
@@ -97,7 +96,7 @@ impl Maintain {
 }
 
 impl Maintenance {
-    /// From the table, after it was loaded.
+    /// Decodes the record from a loaded table.
     pub fn rebuild(table: &Table) -> Option<Maintenance> {
         let stored = table.get(TAG);
         stored.map_or(Some(Maintenance::default()), |stored| rkyv::from_bytes::<_, Failure>(stored).ok())
@@ -107,7 +106,7 @@ impl Maintenance {
         self.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// False: there is no such kind, or there are too many.
+    /// Returns false if the kind is unknown or there are too many alarms.
     fn raise(&mut self, alarm: Alarm) -> bool {
         let is_known = matches!(alarm.kind, alarm::NO_SPACE | alarm::CORRUPT);
         match self.alarms.binary_search(&alarm) {
@@ -132,7 +131,7 @@ impl Kv {
         &self.maintenance.alarms
     }
 
-    /// Bytes of all versions of all keys, and what they may have; 0: any number.
+    /// The size of all versions of all keys, and the quota (0 for no limit).
     pub fn filling(&self) -> (u64, u64) {
         (self.store.bytes(), self.maintenance.allowance.quota)
     }
@@ -148,7 +147,7 @@ impl Kv {
         reply::finish(out, start, done.err().unwrap_or(Status::Ok), 0, self.store.revision);
     }
 
-    /// Who looks must be somebody, who changes anything root.
+    /// Any valid user may list alarms. All other operations require root.
     fn may_maintain(&self, user: u32, asked: &Maintain) -> Result<(), Status> {
         if !self.auth.is_on() || user == ITSELF {
             return Ok(());
@@ -187,7 +186,7 @@ impl Kv {
     fn keep_maintenance(&mut self) {
         let record = rkyv::to_bytes::<Failure>(&self.maintenance).expect("an archive in memory");
         self.store.tables[META].put(TAG, &record);
-        self.leader.compaction = 0; // One that was refused is asked for again.
+        self.leader.compaction = 0; // Retry a compaction that an alarm has blocked.
     }
 
     /// Whether alarms, the quota and the history's budget let an operation through.
@@ -198,7 +197,7 @@ impl Kv {
         self.has_room(cost(op))
     }
 
-    /// The same for a put alone.
+    /// Like `admits`, for a single put.
     pub(super) fn admits_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
         let is_corrupt = self.maintenance.has(alarm::CORRUPT);
         if is_corrupt { Err(Status::Corrupt) } else { self.has_room(cost_of_put(put)) }
@@ -225,7 +224,7 @@ fn cost_of_put(put: &PutRef<'_>) -> u64 {
     KEY_COST + (put.key.len() + put.value.len()) as u64
 }
 
-/// 0: it adds nothing. Of a transaction's branches the larger one counts.
+/// Estimates the bytes that an operation adds. For a transaction, the larger branch counts.
 fn cost(op: &ArchivedOp) -> u64 {
     let of_step =
         |step: &ArchivedStep| if let ArchivedStep::Put(put) = step { cost_of_put(&put.lying()) } else { 0 };
@@ -239,7 +238,7 @@ fn cost(op: &ArchivedOp) -> u64 {
     }
 }
 
-/// A transaction of ranges alone, as etcd tells it: one within another is none.
+/// Whether this is a transaction that has only ranges. As in etcd, a nested transaction counts as a write.
 fn only_reads(op: &ArchivedOp) -> bool {
     let reads = |txn: &ArchivedTxn| {
         let mut steps = txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()));

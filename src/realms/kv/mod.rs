@@ -1,7 +1,8 @@
-//! Ordered keys with revisions, transactions, leases and a history: etcd's semantics, for two doors.
+//! Ordered keys with revisions, transactions, leases and history. The native and etcd doors share this realm, which has etcd's
+//! semantics.
 //!
-//! Every changing transaction adds one to the revision. All versions of a key are kept until compaction (see
-//! `store`); a read at a revision sees the newest version not above it. What a client can ask, and every layout, is in `ops`.
+//! Every transaction that changes a key increments the revision. All versions of a key are kept until compaction (see `store`). A
+//! read at a revision sees the newest version at or below it. `ops` defines the requests and the layout of replies.
 
 mod ageing;
 mod auth;
@@ -48,42 +49,42 @@ use store::{KEYS, LEASES, META, Store};
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
 
-/// From this feature level on guarded puts are commands of their own.
+/// The feature level that introduces `ops::UPDATE`.
 pub const LEVEL: u16 = 2;
 
 /// Records that one turn may visit.
 pub const VISITS: usize = 1_000;
-/// What a query costs besides.
+/// The fixed cost of a query, in visits.
 const READ_VISITS: usize = 2;
 /// Keys that one turn may delete; each costs a look-up and two writes.
 const SLICE_DELETES: usize = 250;
 /// Changes that one `SLICE` command frees.
 const SLICE_FREES: usize = 250;
-/// Slices under way at a time: enough to keep freeing while one of them is replicated.
+/// The number of pending `SLICE` commands: enough to keep freeing while one is being replicated.
 const SLICES: u32 = 4;
-/// So much history is never worth a compaction.
+/// Lack of disk space never lowers the history's budget below this size.
 const HISTORY_MIN: u64 = 2 << 20;
-/// The history's budget until a command says otherwise, in bytes.
+/// The history's budget in bytes, until a `BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
 pub struct Kv {
     store: Store,
     timers: Timers,
-    /// Bytes that the history may have.
+    /// The maximum size of the history, in bytes.
     budget: u64,
-    /// Something that was compacted is not freed yet.
+    /// Whether compacted history remains to be freed.
     freeing: bool,
-    /// Leases that the realm has named.
+    /// The number of lease ids generated so far.
     granted: u64,
     run: Option<write::Run>,
-    /// The last one that has ended: the next one takes its memory.
+    /// The last finished run, whose buffers the next one reuses.
     ended: write::Run,
-    /// The latest cluster time heard of: how long leases have left is told by it.
+    /// The latest known cluster time, from which the remaining time of leases is computed.
     heard_of: Nanos,
-    /// What watchers of this node have asked for so far. They ask for history first, whatever they want, so
-    /// that changes are told from before their answer on; until somebody does, nobody makes any.
+    /// The most detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
+    /// value before it replies. Until the first such query, commands produce no events.
     watched: Cell<Detail>,
-    /// The feature level in force, as the machine has last said.
+    /// The current feature level.
     pub(super) level: u16,
     auth: auth::Auth,
     maintenance: Maintenance,
@@ -95,18 +96,18 @@ pub struct Kv {
 enum Detail {
     Nothing,
     Changes,
-    /// Changes with what was there before.
+    /// Events include the previous version.
     Before,
 }
 
-/// What only a leader looks at.
+/// State that only the leader uses.
 #[derive(Default)]
 struct Leader {
-    /// It proposes compactions when the budget runs out, or so many bytes. `None`: never.
+    /// A local cap on the budget that triggers automatic compaction. `None` disables that compaction.
     compacts: Option<u64>,
-    /// What the history may take besides its budget: what all else leaves of the disks.
+    /// The disk space that remains for the history.
     room: u64,
-    /// The compaction that it has proposed.
+    /// The revision of the last proposed compaction.
     compaction: u64,
     /// Slices proposed and not applied yet.
     slices: u32,
@@ -138,7 +139,8 @@ impl Kv {
         }
     }
 
-    /// Whether this node, when it leads, compacts on its own as the budget runs out, or so many bytes. Not replicated.
+    /// Makes this node, as leader, compact when the history nears its budget or `most` bytes. `None` disables that. Not
+    /// replicated.
     pub fn compact_by_itself(&mut self, most: Option<u64>) {
         self.leader.compacts = most;
     }
@@ -151,7 +153,7 @@ impl Kv {
         self.store.revision
     }
 
-    /// Authentication is on.
+    /// Whether authentication is enabled.
     pub fn has_users(&self) -> bool {
         self.auth.is_on()
     }
@@ -160,7 +162,7 @@ impl Kv {
         self.store.compacted
     }
 
-    /// Bytes that compaction could free, and how many there may be.
+    /// The number of bytes that compaction could free, and the history's budget.
     pub fn history_bytes(&self) -> (u64, u64) {
         (self.store.history_bytes(), self.budget)
     }
@@ -189,12 +191,12 @@ impl Kv {
         self.freeing = self.freeing && !self.store.free(deletions, weight);
     }
 
-    /// Leader only: the disks have room for so much history. It is the first to go.
+    /// Leader only: sets the disk space available for history. History is dropped first when space is short.
     pub fn set_history_room(&mut self, bytes: u64) {
         self.leader.room = bytes;
     }
 
-    /// Up to where a leader compacts unasked.
+    /// The revision to which the leader should compact now, if any.
     fn wants_compaction(&self) -> Option<u64> {
         let revision = match self.maintenance.allowance.keep {
             Keep::Budget => self.over_budget()?,
@@ -204,7 +206,7 @@ impl Kv {
         (revision > self.store.compacted && is_open).then_some(revision)
     }
 
-    /// Above three quarters of the budget half of the revisions should go.
+    /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
     fn over_budget(&self) -> Option<u64> {
         let budget = self.budget.min((self.leader.room / 4 * 3).max(HISTORY_MIN)).min(self.leader.compacts?);
         if self.freeing || self.store.history_bytes() < budget / 4 * 3 {
@@ -233,7 +235,7 @@ impl Realm for Kv {
                 if self.act(user, command.payload, at.ticks, &mut effects.reply)
                     && self.watched.get() != Detail::Nothing
                 {
-                    // Every watch looks once more at what it may see.
+                    // An omitted group makes every watch query the history, which checks its permissions.
                     let start = effects.changes.len();
                     effects.changes.extend_from_slice(&[0; 16]);
                     write::close_group(
@@ -252,8 +254,8 @@ impl Realm for Kv {
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
             (ops::RENEW, _) => return self.renew(command.payload, at.ticks, &mut effects.reply),
             (ops::SLICE, _) => {
-                // At level 1 a compaction behind millions of small writes takes so long that the history runs out of its
-                // budget, and writes are refused.
+                // Level 2 frees more in each slice. At level 1, freeing millions of small writes is so slow that the history
+                // exceeds its budget and writes are refused.
                 self.free(SLICE_FREES, if self.level > 1 { 32 } else { 1 });
                 self.leader.slices = self.leader.slices.saturating_sub(1);
                 Status::Ok
@@ -286,7 +288,7 @@ impl Realm for Kv {
         self.look_ahead(queries, peek::range_key);
     }
 
-    /// An answer is never more than one turn may give: who wants more asks again.
+    /// Every query finishes in one turn. The client continues a partial reply with another query.
     fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         let (before, mut visits) = (out.len(), VISITS);
         self.answer(query, &mut visits, out);
@@ -310,7 +312,8 @@ impl Realm for Kv {
         Some(&mut self.store.trail)
     }
 
-    /// `m`: revision, compacted, live keys, their bytes, budget, granted, freeing (0 or 1), changes freed, changes.
+    /// Stores the counters under `m`: revision, compacted, live keys, their bytes, budget, granted, freeing (0 or 1), changes
+    /// freed, changes.
     fn settle(&mut self) {
         assert!(self.run.is_none(), "a command is under way: its batch is not over");
         let store = &mut self.store;

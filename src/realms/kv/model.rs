@@ -1,5 +1,5 @@
-//! The realm as simply as it can be said: every version of every key in a list, no slices, no bytes. Tests and the
-//! simulator hold the real one against it.
+//! A simple reference model of the realm, which keeps every version of every key in a list. Tests and the simulator compare the
+//! real implementation with it.
 
 pub mod draw;
 pub mod heard;
@@ -30,7 +30,7 @@ pub enum Out {
         records: Vec<Rc<Rec>>,
         whole: bool,
     },
-    /// Not `whole`: it was cut where the answer was long enough.
+    /// `whole` is false if the reply was truncated at its size limit.
     Range {
         count: u64,
         records: Vec<Rc<Rec>>,
@@ -50,7 +50,7 @@ pub struct Model {
     pub leases: BTreeMap<u64, u64>,
     /// All versions in the order in which they were made.
     pub changes: Vec<Rc<Rec>>,
-    /// Whether compaction leaves all versions where they are: what can be read again is then another's affair.
+    /// If set, compaction keeps all versions, and the caller decides which revisions are readable.
     pub remembers: bool,
     /// The feature level in force.
     pub level: u16,
@@ -112,7 +112,7 @@ impl Model {
         check.and_then(|()| self.carry_out(op)).unwrap_or_else(Out::Refused)
     }
 
-    /// A lease is over, and its keys with it.
+    /// Ends a lease and deletes its keys.
     pub fn end_lease(&mut self, lease: u64) -> Out {
         self.apply(&Op::Revoke { lease })
     }
@@ -211,7 +211,7 @@ impl Model {
         }
     }
 
-    /// A range without bounds on what one answer may hold.
+    /// Reads a range without a limit on the size of the reply.
     pub fn range(&self, range: &Range) -> Out {
         let at = if range.revision == 0 { u64::MAX } else { range.revision };
         let mut records = self.span(&range.key, &range.end, at);
@@ -260,7 +260,7 @@ impl Model {
         if found.is_empty() { one(None) } else { found.iter().all(|rec| one(Some(rec))) }
     }
 
-    /// Which way each node goes, by the state before anything is written, and whether it may go there.
+    /// Chooses and validates the branch of each node, against the state before the transaction.
     fn choose(&self, txn: &Txn, at: usize, chosen: &mut Vec<(usize, bool)>) -> Result<(), Status> {
         let node = &txn.nodes[at];
         let succeeded = node.compares.iter().all(|compare| self.holds(compare));

@@ -1,6 +1,5 @@
-//! The keys as they were at one moment, for reads that take long: whoever has a picture reads it at its own pace, on any
-//! thread, and writes go on meanwhile. Making one costs next to nothing; a write behind it copies the pages that it
-//! touches.
+//! A copy-on-write view of the keys at one moment, for long reads. Any thread can read a picture while writes continue. Taking
+//! one is cheap, but later writes must copy the pages that they change.
 
 use std::fmt;
 use std::ops::Bound;
@@ -54,7 +53,7 @@ impl Picture {
         self.store.tables[LEASES].contains(&lease.to_be_bytes())
     }
 
-    /// The keys that end with a lease.
+    /// The keys attached to a lease.
     pub fn keys_of(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
         let start = lease.to_be_bytes();
         let all =
@@ -62,13 +61,14 @@ impl Picture {
         all.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec())
     }
 
-    /// A key as it is.
+    /// The current version of a key.
     pub fn record<'a>(&'a self, key: &'a [u8]) -> Option<Record<'a>> {
         self.store.at(key, self.store.revision).map(|version| version.record(key))
     }
 
-    /// What a key was, the newest first, as far as it can be read: the number of the change that made it, when, and what it
-    /// was, unless that deleted it. From what this change superseded on, or from the newest; until `each` says false.
+    /// Calls `each` for the readable versions of a key, newest first, until it returns false. The arguments are the change
+    /// number, the revision and the record (`None` for a deletion). With `behind`, starts at the version that this change
+    /// superseded.
     pub fn past(
         &self,
         key: &[u8],
@@ -78,7 +78,7 @@ impl Picture {
         let Store { revision, compacted, .. } = self.store;
         self.store.versions(key, behind, |change, version| {
             if version.modified() > revision {
-                return true; // A command is under way.
+                return true; // Skip the version of an unfinished command.
             }
             let goes_on = each(change, version.modified(), version.lives().then(|| version.record(key)));
             goes_on && version.modified() > compacted
@@ -90,7 +90,7 @@ impl Picture {
         Auth::rebuild(&self.store.tables[META])
     }
 
-    /// The revision that a number stands for.
+    /// Checks that a revision is readable, and resolves 0 to the current one.
     pub fn readable(&self, revision: u64) -> Result<u64, Status> {
         match revision {
             0 => Ok(self.store.revision),
@@ -100,7 +100,7 @@ impl Picture {
         }
     }
 
-    /// How many keys a range had at a revision, mostly without going through them. `Some`: as `scan`.
+    /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
     pub fn count(
         &self,
         range: (&[u8], &[u8]),
@@ -110,9 +110,8 @@ impl Picture {
         self.store.count(range, bounds.flags & flag::DESCEND != 0, bounds.revision, visits)
     }
 
-    /// Goes through a range as it was at a revision, in the order that the bounds say: `each` hears of every key that
-    /// there was, and whether it passes the filters, until it says false. `Some`: the visits are used up; go on from that
-    /// key, or up to it.
+    /// Scans a range at the revision and in the direction of `bounds`, until `each` returns false. `each` gets every key, and
+    /// whether it passes the filters. If `visits` runs out, returns the next start key, or the next end key in a descending scan.
     pub fn scan(
         &self,
         (key, end): (&[u8], &[u8]),

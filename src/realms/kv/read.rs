@@ -1,4 +1,4 @@
-//! Answers to queries, each within a turn's share of records.
+//! Executes queries. Each visits a bounded number of records.
 
 use std::ops::Bound;
 
@@ -11,14 +11,14 @@ use super::store::{ATTACHED, LEASES, Next, Store, Version, emit_deletion};
 use super::{Detail, Kv};
 use crate::reply::{self, Status};
 
-/// An answer is cut behind the record that makes it this long.
+/// A reply is cut after the record that brings it to this size.
 pub const ANSWER_BYTES: usize = 1 << 20;
-/// By so many records it is seen how much room the rest of a page will take.
+/// The number of records from which the size of a page is estimated.
 const SAMPLE: u32 = 16;
-/// So many are expected where no limit is set.
+/// The expected number of records if there is no limit.
 const PAGE: u32 = 1000;
 
-/// What is left of a range from a key on; up to there, if it is gone through from its end.
+/// The rest of a range after the continuation key `next`. With `back`, `next` replaces the end instead of the start.
 pub fn part<'a>(key: &'a [u8], end: &'a [u8], back: bool, next: Option<&'a [u8]>) -> (&'a [u8], &'a [u8]) {
     match next {
         Some(next) if back => (key, next),
@@ -27,12 +27,12 @@ pub fn part<'a>(key: &'a [u8], end: &'a [u8], back: bool, next: Option<&'a [u8]>
     }
 }
 
-/// Where a range goes on from a key that was not taken.
+/// The continuation key that makes `key` the next one to be visited.
 pub fn place(key: &[u8], back: bool) -> Vec<u8> {
     if back { [key, &[0]].concat() } else { key.to_vec() }
 }
 
-/// A range on its way into a reply: one slice for a query, as many as it takes within a transaction.
+/// Builds a range reply: in one slice for a query, or in several within a transaction.
 pub(super) struct Gather {
     /// Where the reply begins.
     start: usize,
@@ -48,8 +48,7 @@ impl Gather {
         Gather { start, count: 0, records: 0, more: false }
     }
 
-    /// Takes in the range from `from` on (against its order: up to `from`). `Some`: go on there; the second says
-    /// that the answer is long enough.
+    /// Adds one slice of the range, continuing at `from`. Returns the next continuation key, and whether the reply is full.
     pub fn slice(
         &mut self,
         store: &Store,
@@ -64,7 +63,7 @@ impl Gather {
         let back = by_key && flags & flag::DESCEND != 0;
         let expected = if limit > 0 { limit } else { PAGE };
         let counts = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
-        // Where all that follow are only counted.
+        // `full` is where the reply filled up. From `rest` on, keys are only counted.
         let (mut full, mut rest) = (None, None);
         let each = |key: &[u8], version: Version<'_>| {
             if !self.passes(want, &version) {
@@ -88,7 +87,7 @@ impl Gather {
             self.count += 1;
             self.more |= over;
             if !over && flags & flag::COUNT_ONLY == 0 {
-                // Values are needed for the order, and taken out afterwards.
+                // Sorting by value needs the values. `sort` removes them afterwards.
                 let with_value = flags & flag::KEYS_ONLY == 0 || want.sort == ArchivedSort::Value;
                 version.emit(key, with_value, 0, out);
                 self.records += 1;
@@ -170,7 +169,7 @@ impl Kv {
     pub(super) fn readable(&self, revision: u64) -> Result<u64, Status> {
         match revision {
             0 => Ok(self.store.revision),
-            // Below zero, for who counts so. Clients of the first feature level were told what comes next.
+            // Negative revisions of etcd clients. Feature level 1 treats them as future revisions.
             r if self.level > 1 && r == u64::MAX && self.store.compacted == 0 => Ok(self.store.revision),
             r if self.level > 1 && (r as i64) < 0 => Err(Status::Compacted),
             r if r > self.store.revision => Err(Status::FutureRevision),
@@ -179,7 +178,7 @@ impl Kv {
         }
     }
 
-    /// Records looked at are taken off `visits`, a turn's share.
+    /// Executes a query and subtracts the visited records from `visits`.
     pub(super) fn answer(&self, query: &[u8], visits: &mut usize, out: &mut Vec<u8>) {
         let start = out.len();
         let result = match Query::open(query) {
@@ -236,14 +235,14 @@ impl Kv {
         for (number, change) in self.store.changes(begin + u64::from(sub)) {
             let revision = change.revision;
             if revision > self.store.revision {
-                break; // A command under way.
+                break; // The change belongs to an unfinished command.
             }
             let new = group.is_none_or(|(current, _, _)| current != revision);
             if new {
                 close_group(group.take(), out);
             }
             if *visits == 0 || out.len() - start >= ANSWER_BYTES {
-                // Between two revisions, unless this one alone is too much for a turn.
+                // Stop between two revisions, unless the first one alone exceeds a turn.
                 next = match group.take() {
                     Some((current, at, _)) if current != first => {
                         out.truncate(at);
@@ -251,7 +250,7 @@ impl Kv {
                     }
                     open => {
                         close_group(open, out);
-                        // `first` began at `begin`; any other that is begun here has been told nothing of.
+                        // Only `first` can be partly sent. Any other revision restarts at its first event.
                         (revision, if revision == first { (number - begin) as u32 } else { 0 })
                     }
                 };
@@ -275,7 +274,7 @@ impl Kv {
                 && revision > self.store.compacted
                 && let Some(before) = change.before()
                 && let Some(before) = match before.modified() == revision {
-                    true => self.store.at(change.key, revision - 1), // It changed twice in this revision.
+                    true => self.store.at(change.key, revision - 1), // The key changed twice in this revision.
                     false => Some(before),
                 }
             {
@@ -304,7 +303,7 @@ impl Kv {
         }
         let (mut count, mut next) = (0u32, Vec::new());
         if keys && self.run.is_some() {
-            // A command is half-way in, and with it which keys the lease has: whoever wants them asks again.
+            // An unfinished command may be changing the lease's keys, so make the client retry.
             next = if from.is_empty() { vec![0] } else { from.to_vec() };
         } else if keys {
             let first = super::lease::attached(id, from);
@@ -364,7 +363,7 @@ impl Kv {
             out.extend_from_slice(&word.to_le_bytes());
         }
         put_alarms(out, alarms.iter());
-        // Watches are said to have been told all up to here, and of a command they are told when it has ended.
+        // Progress notifications use this revision, so it excludes an unfinished command, whose events are not sent yet.
         let revision = self.run.as_ref().map_or(self.store.revision, |run| run.since);
         reply::finish(out, start, Status::Ok, 0, revision);
     }

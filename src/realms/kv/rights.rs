@@ -1,4 +1,4 @@
-//! The one place that decides on operations and queries, whatever door they come by.
+//! The permission checks for key and lease operations and for queries, shared by all doors.
 
 use std::ops::Bound;
 
@@ -14,10 +14,10 @@ use super::{Kv, VISITS};
 use crate::Flow;
 use crate::reply::Status;
 
-/// From a key on, to before another.
+/// A half-open range of keys. An end of `None` means no upper bound.
 type Span = (Vec<u8>, Option<Vec<u8>>);
 
-/// What one user may, over all roles. Ranges do not touch, ascending; without an end: all that follows.
+/// The merged permissions of a user's roles. The ranges are sorted and neither overlap nor adjoin.
 #[derive(Default)]
 pub struct Rights {
     pub is_root: bool,
@@ -40,7 +40,7 @@ impl Rights {
     }
 }
 
-/// Adds a range to those that do not touch.
+/// Inserts a range and merges it with those that overlap or adjoin it.
 fn join(all: &mut Vec<Span>, permission: &Permission) {
     let (mut from, mut end) = (
         permission.key.clone(),
@@ -63,13 +63,13 @@ fn join(all: &mut Vec<Span>, permission: &Permission) {
     all.insert(at, (from, end));
 }
 
-/// Where the last range ends that begins with this key or below it.
+/// The end of the last range that starts at or before `key`.
 fn end_from<'a>(all: &'a [Span], key: &[u8]) -> Option<&'a Option<Vec<u8>>> {
     let next = all.partition_point(|(start, _)| **start <= *key);
     Some(&all[next.checked_sub(1)?].1)
 }
 
-/// One range holds all of this one.
+/// Whether one of the ranges contains all of `key..end`.
 fn covers(all: &[Span], key: &[u8], end: &[u8]) -> bool {
     let Some(stop) = end_from(all, key) else { return false };
     match (end, stop) {
@@ -97,7 +97,7 @@ fn may_set(rights: &Rights, put: &PutRef<'_>, leases: &mut Leases) -> Result<(),
     Ok(())
 }
 
-/// Both branches count, whichever way the compares go.
+/// Checks both branches, regardless of the outcome of the compares.
 fn may_all(rights: &Rights, txn: &ArchivedTxn, leases: &mut Leases) -> Result<(), Status> {
     for node in txn.nodes.iter() {
         for compare in node.compares.iter() {
@@ -108,20 +108,20 @@ fn may_all(rights: &Rights, txn: &ArchivedTxn, leases: &mut Leases) -> Result<()
                 ArchivedStep::Range(range) => check(covers(&rights.read, &range.key, &range.end))?,
                 ArchivedStep::Put(put) => may_set(rights, &put.lying(), leases)?,
                 ArchivedStep::Delete(delete) => may_delete(rights, delete)?,
-                ArchivedStep::Node(_) => {} // Its turn comes.
+                ArchivedStep::Node(_) => {} // The outer loop checks nested nodes.
             }
         }
     }
     Ok(())
 }
 
-/// The leases of an operation under way, before it is allowed: its user must be allowed to write all their keys. Each is
-/// looked at once, however many steps name it, in as many turns as that takes.
+/// The leases that remain to be checked for an operation. Its user needs write permission for all their keys. Each lease is
+/// checked once, even if several steps name it. The check may take several turns.
 #[derive(Default)]
 pub(super) struct Leases {
     are_known: bool,
     all: Vec<u64>,
-    /// Keys of the last one below this are looked at.
+    /// The key at which the check of the last lease in `all` continues.
     from: Vec<u8>,
 }
 
@@ -133,7 +133,7 @@ impl Leases {
         }
     }
 
-    /// For another operation, in the same memory.
+    /// Resets the check for the next operation and keeps its buffers.
     pub fn clear(&mut self) {
         self.are_known = false;
         self.all.clear();
@@ -142,7 +142,7 @@ impl Leases {
 }
 
 impl Kv {
-    /// The rights that bound a user. `None`: he may do everything.
+    /// The permissions of a user, or `None` if the user is unrestricted.
     fn bounds(&self, user: u32) -> Result<Option<&Rights>, Status> {
         if !self.auth.is_on() || user == ITSELF {
             return Ok(None);
@@ -150,7 +150,7 @@ impl Kv {
         self.auth.rights(user).map(|rights| Some(rights).filter(|rights| !rights.is_root))
     }
 
-    /// On whose behalf an operation comes decides whether it is carried out. `Again`: this turn's visits are used up.
+    /// Checks that `user` may execute `op`. Returns `Again` if the check needs another turn.
     pub(super) fn may(
         &self,
         user: u32,
@@ -172,7 +172,7 @@ impl Kv {
         self.may_touch(rights, leases, visits)
     }
 
-    /// The same for a guarded put. Comparing is reading.
+    /// Like `may`, for a guarded put. The comparison requires read permission.
     pub(super) fn may_update(
         &self,
         user: u32,
@@ -234,8 +234,8 @@ impl Kv {
         Ok(Flow::Done)
     }
 
-    /// Whether all keys of a lease, from `from` on, lie in these ranges. A look at the first one in a range is enough for
-    /// all that it has there, so this takes as many visits as ranges have keys of the lease.
+    /// Checks that all keys of a lease, starting at `from`, lie in these ranges. After one key in a range the check skips to the
+    /// range's end, so it costs one visit for each range that holds keys of the lease.
     fn are_within(
         &self,
         all: &[Span],
@@ -259,7 +259,7 @@ impl Kv {
         Ok(Flow::Again)
     }
 
-    /// Who lists leases must be allowed to read all their keys. Each part of the list is checked by itself.
+    /// Listing leases requires read permission for all their keys. Each page of the list is checked separately.
     fn may_list_leases(&self, rights: &Rights, after: u64) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));

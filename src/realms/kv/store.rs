@@ -1,8 +1,8 @@
-//! Keys as they are, and the trail of what they were: what every operation of the realm is made of.
+//! The multi-version store beneath all operations of the realm.
 //!
-//! A key's newest record lies in the table of keys, and the next one takes its place. What it was goes into the
-//! trail: entry n says which key the n-th change was of, when, and what the key was before. So a version is either
-//! its key's newest or lies in the entry of the change that superseded it, and each record knows its own change.
+//! The table of keys holds the newest version of each key. A write overwrites it and moves the old version into the trail. Trail
+//! entry n holds the key and revision of the n-th change, and the version that this change superseded. Each record in the table
+//! holds the number of the change that wrote it.
 
 use std::ops::Bound;
 
@@ -13,48 +13,48 @@ use quorate_state::{Table, Trail};
 
 use super::ops::{KEY_MAX, RECORD, Record, within};
 
-/// Places of the realm's tables.
+/// The indexes of the realm's tables.
 pub const KEYS: usize = 0;
 pub const LEASES: usize = 1;
 pub const ATTACHED: usize = 2;
 pub const META: usize = 3;
 pub const TABLES: usize = 4;
 
-/// In a record of `KEYS`, before what clients get: the number of the change that made it, u64.
+/// The size of the change number that precedes the version in a record of `KEYS`.
 const CHANGE: usize = 8;
-/// Bytes of a version before its value: mod u64 | create u64 | version u64 | lease u64, as they go out in a record.
+/// The size of a version's header: mod u64 | create u64 | version u64 | lease u64, as in a reply's record.
 const HEAD: usize = 32;
-/// In a version's number: behind the head lies which change of its revision it was, u32, if that was not the first.
+/// A flag in the version field: a u32 sub-revision follows the header. A sub-revision of 0 is not stored.
 const HAS_SUB: u64 = 1 << 63;
 const SUB: usize = 4;
-/// Bytes of an entry before its key: revision u64 | key length u16, with `DELETION` or without.
+/// The size of a trail entry's header: revision u64 | key length u16, which may carry the flag `DELETION`.
 const FRONT: usize = 10;
 /// The change was a deletion.
 const DELETION: u16 = 1 << 15;
 
 const _: () = assert!(KEY_MAX <= table::KEY_MAX && KEY_MAX < DELETION as usize);
 
-/// More keys than this have come or gone since a revision: whoever counts those of it goes through them all.
+/// If more keys than this were created or deleted since a revision, a count at that revision falls back to a scan.
 const TURNS_MAX: usize = 4_096;
-/// They are looked at so many to a visit.
+/// The number of such creations and deletions that cost one visit.
 const TURNS_PER_VISIT: usize = 8;
 
-/// The newest version of any key, also one that a command under way has just written.
+/// A revision that reads the newest version, including one that an unfinished command has written.
 pub const NOW: u64 = u64::MAX;
 
 pub struct Store {
     /// `KEYS`: key: change u64, version (see `HEAD`). A version of 0 is a deletion that is not compacted yet.
     /// `LEASES`: lease u64 BE: ttl_s u64. `ATTACHED`: lease u64 BE, key: nothing. `META`: see `super::Kv::settle`.
     pub tables: [Table; TABLES],
-    /// By change: see `Change`. Each follows the change before it of the same key.
+    /// One entry for each `Change`, linked to the previous change of the same key.
     pub trail: Trail,
-    /// Keys whose record is a deletion, to nothing. Derived: with it ranges are counted without a walk.
+    /// The set of keys whose record is a deletion. This derived index allows counting a range without a scan.
     deleted: Table,
-    /// The last one that is through.
+    /// The revision of the last completed operation.
     pub revision: u64,
-    /// Nothing below it can be read.
+    /// The oldest readable revision.
     pub compacted: u64,
-    /// Changes below this have been compacted one by one. The trail lets go of them in its own time.
+    /// Changes below this number have been freed. The trail may release their memory later.
     pub freed: u64,
     /// Keys that exist, and the bytes of their records.
     pub live: u64,
@@ -62,29 +62,29 @@ pub struct Store {
     /// Bytes of the changes from `freed` on.
     pub past_bytes: u64,
     record: Vec<u8>,
-    /// Bytes that changes have copied: a turn ends the sooner.
+    /// The bytes that writes have copied. They count against the turn's budget.
     pub moved: usize,
 }
 
-/// One version of a key: what lies behind `CHANGE` in `KEYS`, or behind the key in an entry.
+/// One stored version of a key, in a record of `KEYS` or in a trail entry.
 #[derive(Clone, Copy)]
 pub struct Version<'a>(&'a [u8]);
 
-/// What a key was before a write.
+/// A reference to the version that a write replaced.
 #[derive(Clone, Copy)]
 pub struct Before {
     pub lease: u64,
-    /// The write's own change, whose entry holds it.
+    /// The write's change, whose trail entry holds that version.
     change: u64,
 }
 
-/// An entry of the trail taken apart.
+/// A parsed trail entry.
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
     pub revision: u64,
     pub key: &'a [u8],
     pub deletion: bool,
-    /// What it superseded: a version, maybe that of a deletion, or nothing.
+    /// The superseded version, which may be a deletion. Empty if there was none.
     before: &'a [u8],
 }
 
@@ -96,7 +96,7 @@ impl<'a> Change<'a> {
         Change { revision: revision_of(entry.body), key, deletion: length & DELETION != 0, before }
     }
 
-    /// What the key was, if it was.
+    /// The previous version, if the key existed.
     pub fn before(&self) -> Option<Version<'a>> {
         (!self.before.is_empty()).then_some(Version(self.before)).filter(Version::lives)
     }
@@ -124,7 +124,7 @@ impl<'a> Version<'a> {
         self.word(16) & HAS_SUB != 0
     }
 
-    /// Which change of its revision it was.
+    /// The sub-revision: the position of this change within its revision.
     pub fn sub(&self) -> u32 {
         let bytes = self.0[HEAD..].first_chunk().filter(|_| self.has_sub());
         bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
@@ -170,16 +170,16 @@ pub fn emit_deletion(key: &[u8], revision: u64, out: &mut Vec<u8>) {
     Version(&head(revision, 0, 0, 0)).emit(key, true, 0, out);
 }
 
-/// Of a change: its revision, and which change of that it is.
+/// The revision and sub-revision of a change.
 pub type Revision = (u64, u32);
 
 /// Where a scan stopped because its visits were used up.
 pub type Next = Option<Vec<u8>>;
 
-/// The records of a moment: which changes are too late for it.
+/// The revision at which a scan reads.
 struct Moment {
     at: u64,
-    /// The first change above it, once somebody asked.
+    /// The first change after that revision, computed on first use.
     limit: Option<u64>,
 }
 
@@ -236,7 +236,7 @@ impl Store {
         }
     }
 
-    /// All of it as it is now, for reading.
+    /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
         let Store { revision, compacted, freed, live, live_bytes, past_bytes, .. } = *self;
         let (tables, trail) = (self.tables.each_ref().map(Table::view), self.trail.view());
@@ -266,13 +266,13 @@ impl Store {
         tables.iter().sum::<u64>() + self.past_bytes
     }
 
-    /// The version of `key` that counts at a revision, if the key exists then.
+    /// The version of `key` at a revision, if the key existed then.
     pub fn at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
         let record = self.tables[KEYS].get(key)?;
         self.version_at(record, &mut Moment { at: revision, limit: None }, &mut 0)
     }
 
-    /// The same for a record of `KEYS`. Every version passed over adds one to `steps`.
+    /// Like `at`, for a record of `KEYS`. Adds the number of skipped versions to `steps`.
     #[inline]
     fn version_at<'a>(
         &'a self,
@@ -290,13 +290,12 @@ impl Store {
         self.trail.entry(superseder).and_then(|entry| Change::of(entry).before())
     }
 
-    /// Writes a new version of a key; returns what was there before. Leases are the caller's affair, but for the
-    /// number that goes into the record.
+    /// Writes a new version of a key and returns the previous one. The caller must update `ATTACHED`.
     pub fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: u64) -> Option<Before> {
         self.put_as(revision, key, value, lease, None)
     }
 
-    /// The same of a version that has its create revision and its number from elsewhere.
+    /// Like `put`. For imports, `origin` overrides the create revision and the version number.
     pub fn put_as(
         &mut self,
         (revision, sub): Revision,
@@ -323,8 +322,8 @@ impl Store {
                 record.extend_from_slice(&sub.to_le_bytes());
             }
             record.extend_from_slice(value);
-            // Behind the record: its bytes are read again soon, and would be waited for behind those of the trail,
-            // which go to memory that is not in the caches.
+            // Write the trail after the record. The record is read again soon, and its stores would otherwise queue behind the
+            // trail's cache misses.
             noted = note(trail, revision, key, false, old);
         });
         if was_deleted {
@@ -337,7 +336,7 @@ impl Store {
         before
     }
 
-    /// Marks a key as deleted; returns what was there before. None: it did not exist, and nothing is written.
+    /// Marks a key as deleted and returns the previous version. Does nothing if the key does not exist.
     pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<Before> {
         let record = self.tables[KEYS].get(key)?;
         let version = Some(opened(record).1).filter(Version::lives)?;
@@ -355,7 +354,7 @@ impl Store {
         Some(before)
     }
 
-    /// What a record of `KEYS` says of its key.
+    /// The version in a record of `KEYS`.
     pub fn version_of<'a>(&self, record: &'a [u8]) -> Version<'a> {
         opened(record).1
     }
@@ -365,13 +364,13 @@ impl Store {
         Version(&self.record[CHANGE..])
     }
 
-    /// What was there before a write of which nothing is compacted yet.
+    /// The version that a write replaced, unless it has been freed.
     pub fn former(&self, before: Before) -> Option<Version<'_>> {
         self.trail.entry(before.change).and_then(|entry| Change::of(entry).before())
     }
 
-    /// Versions of a key with the changes that made them, until `each` says false: from the newest on, or from the one that a
-    /// change of it has superseded. A deletion's does not live.
+    /// Calls `each` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
+    /// With `behind`, starts at the version that this change superseded.
     pub fn versions(&self, key: &[u8], behind: Option<u64>, mut each: impl FnMut(u64, Version<'_>) -> bool) {
         let older = |change: u64| {
             let entry = self.trail.entry(change)?;
@@ -394,12 +393,12 @@ impl Store {
         self.trail.search(|body| revision_of(body) < revision)
     }
 
-    /// Changes from one on, in order.
+    /// The changes from number `from` on, in order.
     pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
         self.trail.from(from).map(|entry| (entry.number, Change::of(entry)))
     }
 
-    /// What a change has made of its key; a deletion's version does not live.
+    /// The version that a change wrote, which may be a deletion.
     pub fn made(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
         match self.trail.next(number) {
             Some(next) => self.trail.entry(next).map(|entry| Version(Change::of(entry).before)),
@@ -407,8 +406,8 @@ impl Store {
         }
     }
 
-    /// Walks the keys of a range as they are at a revision, in order, until `each` says false. Every record
-    /// looked at takes one off `visits`; `Some`: they were used up in front of that key.
+    /// Scans a range at a revision in key order, until `each` returns false. Each visited version decrements `visits`. If they
+    /// run out, returns the key at which to continue.
     pub fn scan(
         &self,
         range: (&[u8], &[u8]),
@@ -462,7 +461,7 @@ impl Store {
         }
     }
 
-    /// As `scan`, from the end down. `Some`: go on with this key for the end.
+    /// Like `scan`, in descending order. The returned key is the end of the remaining range.
     fn scan_back(
         &self,
         range: (&[u8], &[u8]),
@@ -483,7 +482,7 @@ impl Store {
             }
             stored_key.copy_to(&mut key);
             if *visits == 0 {
-                key.push(0); // The key after this one was the last decided.
+                key.push(0); // The end is exclusive, and this key is still unvisited.
                 return Some(key);
             }
             let mut steps = 1;
@@ -496,7 +495,7 @@ impl Store {
         None
     }
 
-    /// How many keys of a range exist at a revision. `Some`: as `scan`, or `scan_back`.
+    /// Counts the keys of a range at a revision. Also returns a continuation key like `scan_either`.
     pub fn count(&self, range: (&[u8], &[u8]), back: bool, at: u64, visits: &mut usize) -> (u64, Next) {
         if let Some(count) = self.count_by_rank(range, at, visits) {
             return (count, None);
@@ -509,7 +508,7 @@ impl Store {
         (count, next)
     }
 
-    /// Those that exist now, without those that came since, and with those that went.
+    /// Counts the current keys, minus those created since `at`, plus those deleted since.
     fn count_by_rank(&self, (from, end): (&[u8], &[u8]), at: u64, visits: &mut usize) -> Option<u64> {
         if end.is_empty() {
             return None;
@@ -536,7 +535,7 @@ impl Store {
         Some(now + went - came)
     }
 
-    /// Works out which keys' records are deletions, once tables and trail are loaded.
+    /// Rebuilds `deleted` after the tables and the trail were loaded.
     pub fn find_deleted(&mut self) {
         let expected = self.tables[KEYS].len() - self.live;
         let mut deleted = Table::new();
@@ -552,9 +551,9 @@ impl Store {
         self.deleted = deleted;
     }
 
-    /// Looks at the next changes that a compaction has overtaken and frees what they have superseded. True: all is
-    /// freed. It stops after so many deletions; `weight` other changes count as one, since their keys are not looked up.
-    /// What counts is the changes alone: a replica that has loaded the trail reads blocks that others pass over.
+    /// Frees the next compacted changes, and returns true if none remain. Stops after `deletions` deletions. `weight` other
+    /// changes count as one deletion, because they need no key lookup. Progress must depend only on the changes: a replica that
+    /// has loaded the trail from a snapshot reads blocks that other replicas skip.
     pub fn free(&mut self, deletions: usize, weight: u64) -> bool {
         let upto = if planted::is(Bug::FreeReadable) { self.revision } else { self.compacted };
         let (mut left, mut through) = (deletions as u64 * weight, false);

@@ -14,7 +14,7 @@ use super::ops::*;
 use super::*;
 use crate::reply::Reply;
 
-/// Applies a command to its end; also says in how many turns.
+/// Applies a command completely. Returns the number of turns.
 fn apply_kind(kv: &mut Kv, kind: u8, payload: &[u8], effects: &mut Effects) -> u32 {
     let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
     let mut turns = 1;
@@ -68,7 +68,7 @@ fn some_op(rng: &mut Rng, model: &Model) -> Op {
     }
 }
 
-/// Sorted by revision only: the model does not keep the order within one.
+/// Sorts by revision and key, so that comparisons ignore the order within a revision.
 fn by_revision(mut events: Vec<Rec>) -> Vec<Rec> {
     events.sort_by(|a, b| (a.modified, &a.key).cmp(&(b.modified, &b.key)));
     events
@@ -78,7 +78,7 @@ fn listed(events: &[Rc<Rec>]) -> Vec<Rec> {
     events.iter().map(|rec| Rec::clone(rec)).collect()
 }
 
-/// What changes say happened, and what they say was there before.
+/// Decodes changes into events and their previous versions.
 fn told(bytes: &[u8]) -> (Vec<Rec>, Vec<Option<Rec>>) {
     let (mut events, mut befores) = (Vec::new(), Vec::new());
     for group in Group::all(bytes) {
@@ -131,7 +131,7 @@ fn the_realm_does_what_the_model_does() {
         let mut rng = Rng::new(seed);
         let (mut kv, mut model) = (Kv::new(), Model::new());
         history(&kv, 0);
-        // Another replica: it hears of no client, is loaded from snapshots, and must stay the same.
+        // A second replica, which has no clients and is reloaded from snapshots. Its state must stay identical.
         let mut twin = Kv::new();
         for step in 0..400 {
             let op = some_op(&mut rng, &model);
@@ -141,7 +141,7 @@ fn the_realm_does_what_the_model_does() {
             let (out, answered_at) = out_of(&op, &effects.reply);
             assert_eq!(out, expected, "seed {seed}, step {step}: {op:?}");
             assert_eq!((kv.revision(), answered_at), (model.revision, model.revision), "seed {seed}, {op:?}");
-            // Watchers are told just what changed.
+            // Watchers receive exactly the changes.
             let (events, befores) = told(&effects.changes);
             assert_eq!(
                 by_revision(events.clone()),
@@ -173,7 +173,7 @@ fn the_realm_does_what_the_model_does() {
         }
         assert_eq!(digests(&mut kv), digests(&mut twin), "seed {seed}");
         check_history(&kv, &model);
-        // What was compacted is freed in the end, and nothing else.
+        // Exactly the compacted history is freed in the end.
         while kv.freeing {
             apply_kind(&mut kv, SLICE, &[], &mut Effects::default());
         }
@@ -314,7 +314,7 @@ fn a_lease_expires_by_command_and_takes_its_keys_along() {
     );
 }
 
-/// Its end was proposed when a renewal was on the way already, and comes behind that in the log.
+/// The expiry was proposed while a renewal was pending, and follows the renewal in the log.
 #[test]
 fn a_lease_that_was_renewed_meanwhile_does_not_end() {
     let mut kv = Kv::new();
@@ -352,7 +352,7 @@ fn over_its_budget_the_realm_compacts_or_refuses() {
         writes += 1;
         assert!(writes < 1_000, "the budget is not kept");
     }
-    // Deletions and compaction go on.
+    // Deletions and compaction still work.
     let reply = apply(&mut kv, &Op::Delete(Delete { key: b"hot".into(), ..Delete::default() })).reply;
     assert_eq!(Reply::take(&mut &reply[..]).unwrap().status, Status::Ok);
     assert!(refused(&mut kv));
@@ -374,7 +374,7 @@ fn over_its_budget_the_realm_compacts_or_refuses() {
     assert!(commands > 10, "{commands}");
 }
 
-/// After four million small writes a node refused others for six seconds, as if its disk were full.
+/// Regression: after four million small writes, a node refused writes for six seconds as if its disk were full.
 #[test]
 fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     let free = |level, kv: &mut Kv| {
@@ -390,7 +390,7 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
         });
         let revision = kv.revision();
         apply(&mut kv, &Op::Compact { revision });
-        // It does not know which blocks it need not read.
+        // A reloaded replica does not know which blocks it could skip.
         let mut twin = reload(&mut kv);
         let mut slices = 0;
         while kv.freeing {
@@ -404,7 +404,7 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     assert!(slices[0] >= 80 && slices[1] < 10, "{slices:?}");
 }
 
-/// Leases and rights change without a revision, and snapshots for etcd have them.
+/// Leases and permissions change without a new revision, and snapshots for etcd must include them.
 #[test]
 fn a_picture_shows_the_state_at_its_creation() {
     let mut kv = Kv::new();
@@ -413,7 +413,7 @@ fn a_picture_shows_the_state_at_its_creation() {
     assert_eq!((before.all_leases().count(), kv.picture().all_leases().count()), (0, 1));
 }
 
-/// As a command of its own it answers, tells and leaves what the transaction does that it stands for.
+/// An `UPDATE` command produces the same reply, events and state as the equivalent transaction.
 #[test]
 fn a_guarded_put_equals_its_transaction() {
     let (mut rng, mut answers) = (Rng::new(11), [0; 2]);

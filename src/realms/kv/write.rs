@@ -1,8 +1,7 @@
-//! Carrying out operations: one revision each, in as many turns as their records need.
+//! Executes write operations. Each has one revision and may take several turns.
 //!
-//! A put is done at once. Everything else becomes a plan (the steps of the branches that the compares chose),
-//! carried out step by step; a turn that has visited its share stops in between, and readers do not see what
-//! has been written so far, because its revision is not the store's yet.
+//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when a turn's visits run out.
+//! Readers do not see partial results, because the store's revision advances only at the end.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -22,17 +21,17 @@ use super::{Detail, SLICE_DELETES, VISITS};
 use crate::reply::{self, Status};
 use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
 
-/// A command under way.
+/// The progress of an unfinished command.
 #[derive(Default)]
 pub(super) struct Run {
-    /// The operation of the command.
+    /// The index of the current operation.
     pub op: usize,
-    /// Those that its user must be allowed to touch.
+    /// The leases whose permission check is pending.
     pub leases: Leases,
     plan: Vec<Item>,
-    /// The item of the plan.
+    /// The index of the current item in `plan`.
     at: usize,
-    /// Replies of transactions that are open: where they begin, and whether they succeeded.
+    /// The unfinished replies of transactions: their offsets, and whether their compares held.
     pub open: Vec<(usize, bool)>,
     sweep: Option<Sweep>,
     /// Keys changed so far.
@@ -40,14 +39,14 @@ pub(super) struct Run {
     /// Where the changes' group begins, if it has begun.
     group: Option<usize>,
     untold: bool,
-    /// What watches wanted to know when this revision changed its first key.
+    /// The detail that watchers wanted when this revision changed its first key.
     detail: Option<Detail>,
     /// The revision before the command.
     pub since: u64,
 }
 
 impl Run {
-    /// For an operation that has not begun, in the memory of one that has ended.
+    /// Resets the run for another operation and keeps its buffers.
     fn anew(self, op: usize, since: u64) -> Run {
         let Run { mut leases, mut plan, mut open, .. } = self;
         leases.clear();
@@ -58,7 +57,7 @@ impl Run {
 }
 
 enum Item {
-    /// A step of a transaction's node: of which branch, and which.
+    /// Step `at` in one branch of a transaction's node.
     Step {
         node: usize,
         then: bool,
@@ -70,7 +69,7 @@ enum Item {
     Leave,
     /// The operation itself is a deletion.
     Delete,
-    /// All keys of a lease, then the lease.
+    /// Deletes all keys of a lease, then the lease.
     Revoke {
         lease: u64,
     },
@@ -83,7 +82,7 @@ struct Sweep {
     deleted: u64,
     partial: bool,
     gather: Option<Gather>,
-    /// Where to go on.
+    /// The continuation key.
     next: Option<Vec<u8>>,
 }
 
@@ -128,17 +127,17 @@ impl Kv {
             visits = visits.saturating_sub(4 + self.moved());
         }
         self.ended = run;
-        // Whoever writes history helps to free it.
+        // Each write also frees some compacted history.
         self.free(2 * write.ops.len(), 1);
         Flow::Done
     }
 
-    /// In the memory of the last one that has ended: it is given back as `ended`.
+    /// Starts a run with the buffers of `ended`. The caller returns them there.
     pub(super) fn begin_run(&mut self) -> Run {
         std::mem::take(&mut self.ended).anew(0, self.store.revision)
     }
 
-    /// A lease that has run out, as a command of its own.
+    /// Deletes an expired lease and its keys.
     pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Flow {
         let mut run = match self.run.take() {
             Some(run) => run,
@@ -216,8 +215,8 @@ impl Kv {
         Ok(())
     }
 
-    /// Evaluates a node's compares against the state before the transaction and lists what it will do. All compares
-    /// together may look at so many records: they are evaluated in one go.
+    /// Evaluates a node's compares against the state before the transaction, and appends its steps to the plan. `visits` bounds
+    /// all compares together, because they run in one turn.
     fn choose(
         &self,
         txn: &ArchivedTxn,
@@ -253,7 +252,7 @@ impl Kv {
         Ok(())
     }
 
-    /// The revision that compares look at.
+    /// The revision at which compares are evaluated.
     pub(super) fn judged_at(&self) -> u64 {
         if planted::is(Bug::StaleGuard) { self.store.revision - 1 } else { NOW }
     }
@@ -275,10 +274,10 @@ impl Kv {
                 ArchivedTarget::Mod(n) => number(|version| version.modified(), n.to_native()),
                 ArchivedTarget::Lease(n) if self.level > 1 => {
                     let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                    judge(actual.cmp(&(n.to_native() as i64))) // Signed, as etcd's clients have them.
+                    judge(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
                 }
                 ArchivedTarget::Lease(n) => number(|version| version.lease(), n.to_native()),
-                // A key that is not there has no value, not even an unequal one.
+                // Every value comparison fails for an absent key, even `NotEqual`.
                 ArchivedTarget::Value(value) => {
                     version.is_some_and(|version| judge(version.value().cmp(value.as_slice())))
                 }
@@ -297,7 +296,7 @@ impl Kv {
         Ok(if any { all } else { against(None) })
     }
 
-    /// Goes through the plan until it is done or the turn's share is used up.
+    /// Executes the plan until it is done or `visits` runs out.
     fn carry_on(
         &mut self,
         op: &ArchivedOp,
@@ -346,23 +345,23 @@ impl Kv {
         Flow::Done
     }
 
-    /// What was copied since this was last asked, in visits.
+    /// Converts the bytes copied since the last call into visits.
     pub(super) fn moved(&mut self) -> usize {
         std::mem::take(&mut self.store.moved) / BYTES_PER_VISIT
     }
 
-    /// The revision as the command under way sees it.
+    /// The revision as the current command sees it.
     fn now(&self, run: &Run) -> u64 {
         self.store.revision + u64::from(run.sub > 0)
     }
 
-    /// All of an operation is written: its revision becomes the store's.
+    /// Publishes a finished operation by advancing the store's revision.
     pub(super) fn commit(&mut self, run: &mut Run, effects: &mut Effects) {
         if run.sub == 0 {
             return;
         }
         self.store.revision += 1;
-        // A watch has come since that wants more: history has it.
+        // A new watch needs more detail than was recorded, so send watchers to the history.
         if run.detail.take().is_some_and(|detail| detail != self.watched.get()) {
             (_, run.untold) = (begin_group(run, effects), true);
         }
@@ -379,7 +378,7 @@ impl Kv {
     pub(super) fn put(&mut self, put: &PutRef<'_>, run: &mut Run, effects: &mut Effects) {
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
-        // Replicas of the first feature level have no place for it.
+        // Feature level 1 does not store sub-revisions.
         let place = (revision, if self.level > 1 { run.sub } else { 0 });
         let before = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
             self.store.put(place, key, value, lease)
@@ -409,8 +408,8 @@ impl Kv {
         }
     }
 
-    /// What a key was before the last write to it, if it was. Watchers are told what it was before this revision, in which
-    /// it may have changed twice.
+    /// Appends the previous version of a key, if any. Watchers get the version before this revision, even if the key changed
+    /// twice in it.
     fn emit_before(&self, key: &[u8], before: Option<Before>, flags: u16, out: &mut Vec<u8>) {
         let now = self.store.revision;
         let former = before.and_then(|before| self.store.former(before));
@@ -524,7 +523,7 @@ impl Kv {
         Kv::begin_sweep(run, effects);
         let start = lease.to_be_bytes();
         let mut keys = Vec::new();
-        // Deleting detaches: those that are left come first the next time.
+        // Deleting a key detaches it, so each turn can start at the lease's first key.
         for (stored, _) in self.store.tables[ATTACHED].ascend(Bound::Included(&start)) {
             if !stored.starts_with(&start) || keys.len() == SLICE_DELETES {
                 break;

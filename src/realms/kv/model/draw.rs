@@ -1,22 +1,22 @@
-//! Operations drawn at random: few keys, so that they meet, and numbers that are now and then right.
+//! Random operations. They use few keys and small numbers, so that they often conflict and compares sometimes hold.
 
 use quorate_base::Rng;
 
 use crate::kv::ops::*;
 
-/// What is drawn from.
+/// The parameters of the generator.
 pub struct Draw<'a> {
     pub rng: &'a mut Rng,
     /// The compacted revision and the newest, as far as is known.
     pub compacted: u64,
     pub revision: u64,
-    /// Where ranges without an upper bound end: `[0]`, or in front of what is too much for a compare.
+    /// The end of open ranges: `[0]`, or a key that keeps the range small enough for a compare.
     pub top: &'a [u8],
     pub leases: &'a [u64],
 }
 
 impl Draw<'_> {
-    /// Some with zero bytes, some the beginning of another.
+    /// Some keys contain zero bytes, and some are prefixes of others.
     pub fn key(&mut self) -> Vec<u8> {
         match self.rng.below(6) {
             0 => b"a".to_vec(),
@@ -77,7 +77,7 @@ impl Draw<'_> {
             revision: self.revision(),
             limit: if self.rng.chance(0.5) { 0 } else { self.rng.between(1, 6) as u32 },
             flags: flag::COUNT + self.flags(&[flag::KEYS_ONLY, flag::COUNT_ONLY, flag::DESCEND]),
-            // What cannot be told apart has no order to be compared.
+            // Other sort targets have ties, whose order is unspecified.
             sort: *self.rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]),
             min_mod: bound(self.rng),
             max_mod: bound(self.rng),
@@ -118,7 +118,7 @@ impl Draw<'_> {
             steps.push(match self.rng.below(10) {
                 0..4 => Step::Put(self.put()),
                 4..6 => Step::Delete(self.delete()),
-                // Equal revisions within a transaction have no order by revision.
+                // A transaction's writes share one revision, so sort by key.
                 6..9 => Step::Range(Range { sort: Sort::Key, ..self.find() }),
                 _ if nodes.len() < 4 => {
                     nodes.push(Node::default());

@@ -1,4 +1,4 @@
-//! Replies of the realm taken apart into what the model would answer. `Err` says what about the bytes is wrong.
+//! Decodes the realm's replies into the model's results. An error describes the malformed bytes.
 
 use std::rc::Rc;
 
@@ -19,7 +19,7 @@ pub fn recs(bytes: &[u8]) -> Heard<Vec<Rc<Rec>>> {
     if rest.is_empty() { Ok(all) } else { Err(format!("{} bytes left behind the records", rest.len())) }
 }
 
-/// A range, and where it goes on if it was cut.
+/// Decodes a range and its continuation key.
 pub fn range<'a>(reply: &Reply<'a>) -> Heard<(Out, &'a [u8])> {
     let found = Found::open(reply.body).ok_or("a range's body that is none")?;
     let records = recs(found.bytes)?;
@@ -54,7 +54,7 @@ fn deleted(reply: &Reply<'_>) -> Heard<Out> {
     Ok(Out::Deleted { count: u64::from_le_bytes(*count), records: recs(records)?, whole })
 }
 
-/// The reply to one operation: what it says, and the revision since.
+/// Decodes the result of one operation and the revision after it.
 pub fn operation(op: &Op, reply: &Reply<'_>) -> Heard<(Out, u64)> {
     let out = match op {
         _ if reply.status != Status::Ok => Out::Refused(reply.status),
@@ -67,7 +67,7 @@ pub fn operation(op: &Op, reply: &Reply<'_>) -> Heard<(Out, u64)> {
 }
 
 impl Out {
-    /// Whether this is what the model says, as far as it goes: an answer that was long enough is cut.
+    /// Whether this result matches the model's. A truncated result must match a prefix.
     pub fn agrees(&self, model: &Out) -> bool {
         match (self, model) {
             (Out::Deleted { count, records, whole: false }, Out::Deleted { count: all, records: of, .. }) => {

@@ -1,4 +1,4 @@
-//! More than one turn's share of everything.
+//! Operations and queries that exceed one turn.
 
 use super::*;
 
@@ -52,7 +52,7 @@ fn long_ranges_are_paginated_in_both_directions() {
     assert_eq!(pages(&kv, all(flag::COUNT_ONLY)).1, 3_500);
 }
 
-/// Each page of a list went through all keys that followed, for their number.
+/// Regression: each page of a list scanned all remaining keys to count them.
 #[test]
 fn a_page_reports_the_total_count_without_a_scan() {
     let mut kv = filled(20_000);
@@ -176,7 +176,7 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     let envelope = Envelope { realm: RealmId::Kv as u8, kind: EXPIRE, ..Envelope::default() };
     while kv.apply(&Stamp::default(), &Command { envelope, payload: &payload }, &mut effects) == Flow::Again {
         turns += 1;
-        // It told those that were left, as if they were all (seed realms/332).
+        // Regression: the query returned the remaining keys as a complete list (seed realms/332).
         let bytes = read(&kv, &Query::Lease { lease: 5, keys: true, from: vec![] });
         let reply = Reply::take(&mut &bytes[..]).unwrap();
         assert_eq!((reply.flags, &reply.body[24..]), (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..]));
@@ -235,8 +235,7 @@ fn compaction_frees_in_slices_and_hides_at_once() {
     assert_eq!(pages(&kv, all(0)).0.len(), 3_000);
 }
 
-/// Found by reading: the first watch after a start came between two turns of a write. It was live from there on, and not told
-/// of what the first turn had done.
+/// Regression: if a node's first watch started between two turns of a write, it missed the events of the first turn.
 #[test]
 fn a_watch_that_comes_between_two_turns_is_sent_to_history() {
     let mut kv = filled(3_000);

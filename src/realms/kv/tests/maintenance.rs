@@ -1,4 +1,4 @@
-//! Alarms, the quota, and what a leader compacts by the clock.
+//! Alarms, the quota and periodic compaction.
 
 use super::*;
 
@@ -47,7 +47,7 @@ fn a_write_over_the_quota_raises_the_alarm() {
     let mut kv = reload(&mut twin);
     assert_eq!(maintain(&mut kv, &Maintain::Alarms { kind: 0 }), (Status::Ok, vec![alarm::NO_SPACE, 77]));
 
-    // All that adds nothing goes on, and nobody compacts unasked.
+    // Operations that add no data still work, and there is no automatic compaction.
     let Op::Put(inner) = put("a", "1") else { unreachable!() };
     assert_eq!(status(&mut kv, &txn(Step::Put(inner))), Status::NoSpace);
     assert_eq!(status(&mut kv, &Op::Grant(Grant::default())), Status::NoSpace);
@@ -61,7 +61,7 @@ fn a_write_over_the_quota_raises_the_alarm() {
         apply_kind(&mut kv, SLICE, &[], &mut Effects::default());
     }
 
-    // There is room again, but an operator has the last word.
+    // There is space again, but the alarm stays until an operator clears it.
     assert_eq!(status(&mut kv, &put("a", "1")), Status::NoSpace);
     let full = Alarm { kind: alarm::NO_SPACE, member: 77 };
     assert_eq!(maintain(&mut kv, &Maintain::Clear(full)), (Status::Ok, vec![alarm::NO_SPACE, 77]));
@@ -92,7 +92,7 @@ fn the_corruption_alarm_blocks_writes() {
     let range = Range { key: b"k".into(), ..Range::default() };
     assert_eq!(status(&mut kv, &txn(Step::Range(range))), Status::Ok);
 
-    // A lease whose time is over lives on, and is asked for again.
+    // An expired lease survives, and its expiry is proposed again.
     let due = |kv: &mut Kv, ms| {
         let mut due = Vec::new();
         kv.due(Nanos::from_millis(ms), 10, &mut due);
@@ -106,7 +106,7 @@ fn the_corruption_alarm_blocks_writes() {
     assert_eq!((due(&mut kv, 20_000), kv.revision()), (1, 3));
 }
 
-/// The rules are `ageing`'s; here a new leader knows the past that it has followed.
+/// A new leader uses the samples that it took as a follower. `ageing` tests the schedule itself.
 #[test]
 fn a_leader_compacts_by_the_clock() {
     let second = 1_000_000_000;
@@ -124,7 +124,7 @@ fn a_leader_compacts_by_the_clock() {
     assert_eq!(kv.next_due(), Nanos(0));
     let mut due = Vec::new();
     kv.due(now, 10, &mut due);
-    // What was written in second 4 is eleven seconds old.
+    // The write of second 4 is eleven seconds old.
     assert_eq!(due, [(WRITE, Op::Compact { revision: 4 }.encode())]);
     assert_eq!(kv.next_due(), Nanos(16 * second), "it is asked for once");
     apply_kind(&mut kv, WRITE, &due[0].1, &mut Effects::default());

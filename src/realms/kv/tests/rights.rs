@@ -1,4 +1,4 @@
-//! A user may change a lease only with write access to all its keys. What the check costs.
+//! The result and the cost of the check that a user may write all keys of a lease.
 
 use super::*;
 use crate::kv::rights::Leases;
@@ -45,7 +45,7 @@ fn ask_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
     (Reply::take(&mut &effects.reply[..]).unwrap().status, turns)
 }
 
-/// 128 puts on a lease of 30,000 keys had looked at 3,840,000 of them, in one turn.
+/// Regression: 128 puts on a lease with 30,000 keys visited 3,840,000 keys in one turn.
 #[test]
 fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let keys = numbered(30_000);
@@ -81,7 +81,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     for (kind, payload, turns) in &asked {
         assert_eq!(ask_as(&mut kv, USER, *kind, payload), (Status::Ok, *turns), "kind {kind}");
     }
-    // A single key that he may not write takes the lease out of his hands.
+    // One key without write permission denies the user access to the whole lease.
     assert_eq!(ask_as(&mut kv, 1, WRITE, &leased_put(b"k/000100x").encode()).0, Status::Ok);
     assert_eq!(ask_as(&mut kv, USER, WRITE, &asked[0].1), (Status::Denied, 1));
     assert_eq!(ask_as(&mut kv, USER, UPDATE, &asked[2].1), (Status::Denied, 1));
@@ -89,7 +89,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(ask_as(&mut kv, USER, WRITE, &put(first.clone(), "").encode()), (Status::Ok, 1));
 }
 
-/// Replicas of 0.2.0 look at each key.
+/// The result must match that of 0.2.0 replicas, which check every key.
 #[test]
 fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);
