@@ -65,6 +65,10 @@ impl<'a> Parser<'a> {
             let Some(name) = self.name()? else { return Ok(items) };
             let mut labels = Vec::new();
             let value = loop {
+                // Each label wraps the value in another object.
+                let Some(depth) = depth.checked_sub(labels.len() as u32) else {
+                    return self.wants("less nesting");
+                };
                 self.space()?;
                 if self.take("=") {
                     self.space()?;
@@ -270,6 +274,7 @@ mod tests {
             let found = parse(text).expect_err(text).to_string();
             assert!(found.contains(why), "{text}: {found}");
         }
+        assert!(parse(&("a ".repeat(100_000) + "{}")).is_err(), "each label nests one object");
         for deep in ["a = [", "a {"] {
             assert!(parse(&deep.repeat(100_000)).is_err());
         }

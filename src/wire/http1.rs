@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::io::Write;
 
+use hex::FromHex;
+
 use super::chunks::{Chunk, take_chunk};
 
 /// The maximum size of a request line with its headers.
@@ -245,8 +247,8 @@ pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
         rest = tail;
         match byte {
             b'%' => {
-                let (hex, tail) = rest.split_at_checked(2)?;
-                out.push(u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()?);
+                let (digits, tail) = rest.split_at_checked(2)?;
+                out.extend(<[u8; 1]>::from_hex(digits).ok()?);
                 rest = tail;
             }
             b'+' if plus => out.push(b' '),
