@@ -106,7 +106,7 @@ fn shown(key: &[u8], entry: &Entry<'_>) -> Value {
         "modified": entry.modify,
         "locks": entry.lock,
         "flags": entry.flags.to_string(),
-        "session": entry.session.map(hex),
+        "session": entry.session.map(hex::encode),
         "length": entry.value.len(),
     })
 }

@@ -144,8 +144,6 @@ pub fn parse_uuid(text: &str) -> Option<Id> {
     if text.len() != 36 || digits.len() != 32 {
         return None;
     }
-    for (byte, hex) in id.iter_mut().zip(digits.chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()?;
-    }
+    hex::decode_to_slice(digits, &mut id).ok()?;
     Some(id)
 }

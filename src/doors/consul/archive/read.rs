@@ -33,10 +33,6 @@ pub struct Reader {
     pub importer: Importer,
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl Reader {
     pub fn new(importer: Importer) -> Reader {
         Reader {
@@ -119,7 +115,7 @@ impl Reader {
             if name == "state.bin" && !self.record.is_empty() {
                 return Err("failed to read snapshot file: its last record is cut off".into());
             }
-            self.sums.push((name, hex(sum.as_ref())));
+            self.sums.push((name, hex::encode(sum.as_ref())));
         }
         Ok(())
     }

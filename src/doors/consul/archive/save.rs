@@ -57,10 +57,6 @@ pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply
     Ok(reply.write_archive(|archive, out| archive.step(context, state, out)))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl ArchiveCursor {
     /// Does one turn's work. The first pass produces no output. Returns true after the last part.
     fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> bool {
@@ -87,7 +83,7 @@ impl ArchiveCursor {
         if is_last {
             part.resize(part.len() + tar::padding(self.size), 0);
             let sum = self.sum.clone().finish();
-            self.sums += &format!("{}  state.bin\n", hex(sum.as_ref()));
+            self.sums += &format!("{}  state.bin\n", hex::encode(sum.as_ref()));
             put_file(&mut part, "SHA256SUMS", self.sums.as_bytes());
             part.extend_from_slice(&tar::END);
         }
@@ -114,7 +110,7 @@ impl ArchiveCursor {
             "Size": self.size,
         });
         let meta = format!("{meta}\n");
-        self.sums = format!("{}  meta.json\n", hex(digest(&SHA256, meta.as_bytes()).as_ref()));
+        self.sums = format!("{}  meta.json\n", hex::encode(digest(&SHA256, meta.as_bytes()).as_ref()));
         put_file(out, "meta.json", meta.as_bytes());
         tar::put_head(out, "state.bin", self.size);
     }

@@ -1,14 +1,14 @@
 //! HTTP checks: sends a request and maps the response to a status. Redirects are followed as in Go's client.
 
-use httparse::{EMPTY_HEADER, Status};
 use quorate_door::probe::{Event, Place, Step, Talk, Tls};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
-use quorate_wire::chunks::{Chunk, take_chunk};
+use quorate_wire::response::{Body, take_head};
 
 use crate::definitions::OUTPUT_MAX;
 
 /// Reading stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;
+const HEADERS_MAX: usize = 64;
 const REDIRECTS_MAX: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -114,19 +114,15 @@ impl Http {
 
     /// Evaluates the response. Returns `None` if it is incomplete.
     fn answer(&mut self, is_over: bool) -> Option<Step> {
-        let (mut headers, is_over) = ([EMPTY_HEADER; 64], is_over || self.inbox.len() > RESPONSE_MAX);
-        let mut head = httparse::Response::new(&mut headers);
-        let length = match head.parse(&self.inbox) {
-            Ok(Status::Complete(length)) => length,
-            Ok(Status::Partial) if !is_over => return None,
+        let (mut rest, is_over) = (&self.inbox[..], is_over || self.inbox.len() > RESPONSE_MAX);
+        let mut response = match take_head::<HEADERS_MAX>(&mut rest) {
+            Ok(Some(response)) => response,
+            Ok(None) if !is_over => return None,
             _ => return Some(self.fail("malformed HTTP response")),
         };
-        let code = head.code.unwrap_or_default();
-        let header = |name: &str| {
-            let found = head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-            found.and_then(|header| std::str::from_utf8(header.value).ok())
-        };
-        if let (301 | 302 | 303 | 307 | 308, false, Some(to)) = (code, self.stays, header("Location")) {
+        let code = response.status;
+        let location = response.headers().all("location").next().and_then(|to| std::str::from_utf8(to).ok());
+        if let (301 | 302 | 303 | 307 | 308, false, Some(to)) = (code, self.stays, location) {
             let Some(at) = self.at.join(to) else { return Some(self.fail("invalid redirect location")) };
             if self.redirects == REDIRECTS_MAX {
                 return Some(self.fail("stopped after 10 redirects"));
@@ -138,23 +134,22 @@ impl Http {
             self.inbox.clear();
             return Some(self.connect());
         }
-        let rest = &self.inbox[length..];
-        let has_none = self.method == "HEAD" || matches!(code, 100..200 | 204 | 304);
-        let body = match header("Content-Length").and_then(|length| length.parse::<usize>().ok()) {
-            _ if has_none => Vec::new(),
-            _ if header("Transfer-Encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) => {
-                unchunked(rest, is_over)?
+        if self.method != "HEAD" && !matches!(code, 100..200 | 204 | 304) {
+            // A malformed chunk ends the body. Without a usable length, the body ends with the connection.
+            let is_complete = match response.take_body(&mut rest, RESPONSE_MAX) {
+                Ok(body) => body == Body::Complete,
+                Err(_) => response.is_chunked(),
+            };
+            if !is_complete && !is_over {
+                return None;
             }
-            Some(length) if rest.len() >= length => rest[..length].to_vec(),
-            _ if !is_over => return None,
-            _ => rest.to_vec(),
-        };
+        }
         let status = match code {
             200..300 => PASSING,
             429 => "warning",
             _ => CRITICAL,
         };
-        let reason = head.reason.unwrap_or_default();
+        let (reason, body) = (response.reason, response.body);
         let output = format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, tail(&body));
         Some(Step::Done(status, output))
     }
@@ -165,18 +160,6 @@ impl Http {
             None => String::new(),
         };
         Step::Done(CRITICAL, format!("{method} {:?}: {why}", self.url))
-    }
-}
-
-/// Decodes a chunked body. Returns `None` if more bytes are expected.
-fn unchunked(mut rest: &[u8], is_over: bool) -> Option<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        match take_chunk(&mut rest, RESPONSE_MAX) {
-            Ok(Chunk::Bytes(bytes)) => body.extend_from_slice(bytes),
-            Ok(Chunk::Need(_)) if !is_over => return None,
-            _ => return Some(body),
-        }
     }
 }
 

@@ -4,7 +4,7 @@ use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_door::{Answer, Cx, Level, Outcome, Stop, Taken};
 use quorate_wire::gzip::Press;
-use quorate_wire::http1::{Front, HEADERS_MAX, take_head};
+use quorate_wire::http1::{EMPTY_HEADERS, Front, take_head};
 
 use super::{Pending, READ_TIMEOUT, Session};
 use crate::archive::restore::UploadHead;
@@ -42,7 +42,7 @@ impl Session {
             if !cx.admits() {
                 break Stop::Permits;
             }
-            let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+            let mut headers = EMPTY_HEADERS;
             let mut length = None;
             let is_archive = rest.starts_with(ARCHIVE);
             let front = if is_archive {
