@@ -253,7 +253,7 @@ fn fill(cluster: &Cluster, small: u64, ballast: &Ballast, leads: bool) -> bool {
         let _ = filler.put(b"mark/filler", &[7; 200_000]);
         // A snapshot may be the first to meet the full disk. Then the log uses its last segments, and the leader hands over after
         // these.
-        let made_way = leads && cluster.log_of(small).contains("leadership goes to node");
+        let made_way = leads && cluster.log_of(small).contains("disk is full: transferring leadership");
         let failed = full_times(cluster, small) > told && cluster.leader() != small;
         (made_way || failed).then_some(made_way)
     });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, Ended, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{ANYBODY, Block, ConnId, Identity, Nanos, sum};
-use quorate_observe::{Act, Audit, LoopCounters, Repeats};
+use quorate_observe::{Act, Audit, LoopCounters, Throttle};
 use quorate_pipeline::station::{Ports, Station};
 use quorate_pipeline::strangers::Strangers;
 use quorate_tls as tls;
@@ -30,10 +30,10 @@ impl<S> Guard<S> {
     pub fn new(station: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>) -> Guard<S> {
         let tls = keys.map(|keys| {
             let (links, plain) = (Vec::new(), Vec::new());
-            let (strangers, repeats) = (Strangers::default(), Repeats::default());
+            let (strangers, throttle) = (Strangers::default(), Throttle::default());
             let (due, audit) = (VecDeque::new(), Audit::default());
             let edition = keys.edition();
-            Box::new(Tls { keys, edition, counters, links, due, strangers, repeats, plain, audit })
+            Box::new(Tls { keys, edition, counters, links, due, strangers, throttle, plain, audit })
         });
         Guard { station, tls }
     }
@@ -55,7 +55,7 @@ struct Tls {
     /// Connections at the peer port that have not shown a certificate yet.
     strangers: Strangers,
     /// By address and by the hash of the reason.
-    repeats: Repeats<(IpAddr, u64)>,
+    throttle: Throttle<(IpAddr, u64)>,
     /// Decrypted bytes, on their way to the station.
     plain: Vec<u8>,
     audit: Audit,
@@ -180,7 +180,8 @@ impl<S: Station> Guard<S> {
         tls.strangers.forget(conn);
         match stage {
             Stage::Accepted { at: Listener::PEERS, from } => {
-                if let Some(more) = tls.repeats.say(now, "unproven", (from.ip(), sum::hash64(why.as_bytes())))
+                if let Some(more) =
+                    tls.throttle.event(now, "unproven", (from.ip(), sum::hash64(why.as_bytes())))
                 {
                     tracing::warn!(%from, why, more, "a peer failed to authenticate");
                 }
@@ -190,7 +191,7 @@ impl<S: Station> Guard<S> {
                 tls.audit.refuse(now, (act.door, b""), from, || act.refused(why));
             }
             Stage::Dialled { token } => {
-                if let Some(more) = tls.repeats.say(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0)) {
+                if let Some(more) = tls.throttle.event(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0)) {
                     tracing::warn!(why, more, "the TLS handshake with a dialled peer failed");
                 }
                 self.tell(now, NetEvent::DialFailed { token, why: Ended::Broken }, ports);
@@ -277,7 +278,8 @@ impl<S: Station> Station for Guard<S> {
                 Some(config) => match ServerConnection::new(config.clone()) {
                     Ok(session) => {
                         tls.seat(now, conn, session.into(), Stage::Accepted { at, from });
-                        let oldest = if at == Listener::PEERS { tls.strangers.come(now, conn) } else { None };
+                        let oldest =
+                            if at == Listener::PEERS { tls.strangers.admit(now, conn) } else { None };
                         if let Some(oldest) = oldest {
                             self.fail(now, oldest, "too many handshakes are pending", ports);
                         }

@@ -1,7 +1,9 @@
-//! The real world: the server's only clock, sockets, files, rings and threads.
+//! The server's runtime: its clock, sockets, files and threads. This crate knows no client protocol.
 //!
-//! Both runtimes implement the contract `ports`: `event_loop`, which runs on io_uring or, where that is forbidden, on epoll and
-//! threads; and `glommio`. Stations behave the same on each. This module knows no protocol.
+//! Start with [`serve()`], which takes a [`config::Config`], opens the data directory and runs a node. [`run`] runs the
+//! stages of one thread on an event loop. That loop uses io_uring or, where io_uring is forbidden, epoll and helper threads.
+//! The feature `glommio` adds another runtime. All implement `quorate_base::ports` and behave alike. [`admin`] serves the
+//! operator's HTTP API.
 
 pub mod admin;
 mod bell;

@@ -1,7 +1,7 @@
 //! Measures a loop's rounds: the time between two polls for events. Long rounds are reported with the work that caused them.
 
 use quorate_base::Nanos;
-use quorate_observe::{LoopCounters, Repeats};
+use quorate_observe::{LoopCounters, Throttle};
 use quorate_pipeline::station::Station;
 
 use crate::clock;
@@ -15,7 +15,7 @@ const LONG: Nanos = Nanos(100_000_000);
 #[derive(Default)]
 pub(super) struct Round {
     began: Nanos,
-    repeats: Repeats<()>,
+    throttle: Throttle<()>,
 }
 
 impl Round {
@@ -37,7 +37,7 @@ impl Round {
             return;
         }
         counters.long_rounds.add(1);
-        if let Some(more) = self.repeats.say(now, "long", ()) {
+        if let Some(more) = self.throttle.event(now, "long", ()) {
             let (ms, doing) = (took.as_millis(), station.doing());
             tracing::warn!(more, "a loop did not poll for I/O for {ms} ms: {doing}");
         }

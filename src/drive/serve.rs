@@ -18,11 +18,11 @@ use quorate_journal::{self as journal, Expect, OpenError, Opened, Params, superb
 use quorate_observe::LoopCounters;
 use quorate_pipeline::edge::{Edge, Limits};
 use quorate_pipeline::lane::{Bell, silent};
-use quorate_pipeline::layout::Stage;
-use quorate_pipeline::node::{Core, Spot, Tuning};
+use quorate_pipeline::layout::{Endpoint, Stage};
+use quorate_pipeline::node::{Core, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::DirKey;
-use quorate_pipeline::share::Share;
+use quorate_pipeline::stages::LoopStages;
 use quorate_replica::Replica;
 
 use crate::config::Config;
@@ -70,16 +70,13 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     let loops = &config.loops;
     let bells = loops.iter().map(|_| Doorbell::new()).collect::<Result<Vec<_>, _>>();
     let bells = bells.map_err(StartError::Thread)?;
-    let edges: Vec<usize> = (0..loops.len()).filter(|n| loops[*n].places.contains(&Stage::Edge)).collect();
-    let home = |spot: Spot| match spot {
-        Spot::Edge(n) => edges[n],
-        Spot::Stage(place) => loops.iter().position(|l| l.places.contains(&place)).expect("in every layout"),
-    };
-    let bell = |from: Spot, to: Spot| -> Arc<dyn Bell> {
+    let edge_count = loops.iter().filter(|one| one.runs(Stage::Edge)).count();
+    let home = |end: Endpoint| end.loop_in(loops);
+    let bell = |from: Endpoint, to: Endpoint| -> Arc<dyn Bell> {
         if home(from) == home(to) { silent() } else { bells[home(to)].clone() }
     };
     let (mut core, ends, operator) =
-        Core::across(clock::now(), opened, &mut media, &tuning, edges.len(), bell)
+        Core::across(clock::now(), opened, &mut media, &tuning, edge_count, bell)
             .map_err(|why| journal_error(&config, why))?;
 
     let key = dir.key()?.map(Arc::new);
@@ -88,7 +85,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     if let Some(secrets) = &secrets {
         core.peers.believe_only(secrets.clone());
     }
-    let (desk, for_peers) = admin::Desk::open(bells[home(Spot::Stage(Stage::Peer))].clone());
+    let (desk, for_peers) = admin::Desk::open(bells[home(Endpoint::Stage(Stage::Peer))].clone());
     core.peers.answer_by(for_peers);
     if let Some((_, at)) = config.listen.iter().find(|(door, _)| *door == Listener::PEERS) {
         core.peers.listen_at(at.port());
@@ -100,19 +97,19 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     room::watch(&config, params, core.order.volume()).map_err(StartError::Thread)?;
     let replica = core.order.replica();
     let (me, boot) = (replica.me(), replica.boot());
-    let doors = Servers::open(&config.doors, &config.listen, &start::host(edges.len()))?;
+    let doors = Servers::open(&config.doors, &config.listen, &start::host(edge_count))?;
     let mut pages = vec![sources::of_process()];
     let (mut edge_counters, mut waited, mut rosters) = (Vec::new(), Vec::new(), Vec::new());
-    let mut shares: Vec<Share> = loops.iter().map(|_| Share::default()).collect();
+    let mut edges = Vec::new();
     for (lane, lanes) in ends.into_iter().enumerate() {
         let origin = Origin::new(me, lane as u8, boot);
-        let limits = Limits::shared_by(edges.len());
+        let limits = Limits::shared_by(edge_count);
         let edge = Edge::new(origin, Default::default(), limits, doors.lane(origin), lanes);
         pages.push(sources::of_edge(lane, &edge));
         edge_counters.push(edge.counters());
         rosters.push(edge.roster());
         waited.extend(edge.latencies());
-        shares[home(Spot::Edge(lane))].edge = Some(edge);
+        edges.push(edge);
     }
     let trackers = sources::trackers(waited, &core.order);
     doors.count(&Arc::new(sources::of_house(&core.order, &core.peers, edge_counters)));
@@ -122,14 +119,8 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         sources::of_peers(&core.peers),
         sources::of_lanes(operator.lanes),
     ]);
-    let first = home(Spot::Stage(Stage::Order));
-    let Core { order, store, peers, apply, .. } = core;
-    shares[first].order = Some(order);
-    shares[home(Spot::Stage(Stage::Store))].store = Some(store);
-    shares[home(Spot::Stage(Stage::Peer))].peers = Some(peers);
-    let with_state = home(Spot::Stage(Stage::Apply));
-    shares[with_state].apply = Some(apply);
-    shares[with_state].doors = Some(doors.clone());
+    let first = home(Endpoint::Stage(Stage::Order));
+    let shares = LoopStages::distribute(loops, core, edges, doors.clone());
 
     let mut ready = Vec::new();
     for ((place, bell), share) in loops.iter().zip(&bells).zip(shares) {
@@ -137,8 +128,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         pages.push(sources::of_loop(place.name.clone(), counters.clone()));
         // Every edge has all listeners for clients, and the kernel wakes one edge per connection. The peer stage alone has that
         // for peers.
-        let wanted =
-            |at: Listener| if at == Listener::PEERS { share.peers.is_some() } else { share.edge.is_some() };
+        let wanted = |at: Listener| place.runs(if at == Listener::PEERS { Stage::Peer } else { Stage::Edge });
         let own = listeners.doors.iter().filter(|(at, _)| wanted(*at));
         let own = own.map(|(at, socket)| Ok((*at, socket.try_clone()?))).collect::<Result<_, _>>();
         let datagrams = listeners.datagrams.iter().filter(|(at, _)| wanted(*at));
@@ -147,7 +137,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         let setup = Setup {
             listeners: own.map_err(StartError::Thread)?,
             datagrams: datagrams.map_err(StartError::Thread)?,
-            dir: share.store.is_some().then(|| dir.clone()),
+            dir: place.runs(Stage::Store).then(|| dir.clone()),
             counters,
             connections_max: start::clients_max(&config),
             buffers: start::buffers(runtime, loops.len()),
@@ -156,7 +146,8 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         ready.push((place, setup, share));
     }
     drop((listeners.doors, listeners.datagrams));
-    let bells_of_edges: Vec<_> = edges.iter().map(|n| bells[*n].clone()).collect();
+    let bells_of_edges: Vec<_> =
+        (0..edge_count).map(|lane| bells[home(Endpoint::Edge(lane))].clone()).collect();
     for mut worker in doors.workers() {
         let bells = bells_of_edges.clone();
         let work = move || {
@@ -193,8 +184,9 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     // Loops stop in the order of their start. The loop with the order stage is first: to hand over, it needs the others.
     ready.rotate_left(first);
     for (place, setup, share) in ready {
-        let judge =
-            |guard: Guard<Share>| guard.into_station().halted().map_or(Ok(()), |why| Err(why.to_owned()));
+        let judge = |guard: Guard<LoopStages>| {
+            guard.into_station().halted().map_or(Ok(()), |why| Err(why.to_owned()))
+        };
         let (keys, counters) = (keys.clone(), setup.counters.clone());
         threads
             .spawn(place, setup, move || Guard::new(share, keys, counters), judge)
@@ -363,7 +355,7 @@ fn tell(config: &Config, opened: &Opened) {
 
 /// Logs an error if the configuration records another key for this node: other members then refuse it.
 fn tell_key(replica: &Replica, key: Option<&DirKey>) {
-    let (me, own) = (replica.voice(), key.map(DirKey::fingerprint));
+    let (me, own) = (replica.member_id(), key.map(DirKey::fingerprint));
     if replica.keys().iter().any(|(member, key)| *member == me && Some(*key) != own) {
         tracing::error!(
             "the configuration records another key for this data directory, so other members will reject this node: restore \

@@ -6,11 +6,11 @@
 //! Each permitted action is logged. Any stranger can cause refusals, so these are limited to one line a minute for
 //! each kind, address and certificate, with a count. Audit lines are written at every log level.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use quorate_base::{Nanos, sum};
 
-use crate::Seldom;
+use crate::Throttle;
 
 /// The target of these lines, for filters on the log.
 pub const TARGET: &str = "audit";
@@ -48,7 +48,7 @@ impl Act<'_> {
 /// The refusals that one thread has logged.
 #[derive(Debug, Default)]
 pub struct Audit {
-    refused: Seldom<(&'static str, u64)>,
+    refused: Throttle<((&'static str, u64), IpAddr)>,
 }
 
 impl Audit {
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_write_stays_in_its_field() {
+    fn untrusted_text_stays_in_its_field() {
         let from = "[::ffff:10.0.0.7]:5".parse().unwrap();
         let what = format!("getData /a\n2026 audit who=\"CN=root\" {}", "x".repeat(1_000));
         let act = Act { door: "zk", who: "CN=b\"ob", from, what: &what };

@@ -20,12 +20,12 @@ pub struct Published(Arc<Mutex<Histogram<u64>>>);
 
 impl Published {
     pub fn read(&self) -> Histogram<u64> {
-        self.0.lock().expect("nobody panics while adding").clone()
+        self.0.lock().expect("the lock is not poisoned").clone()
     }
 
     /// The number of recorded durations.
     pub fn count(&self) -> u64 {
-        self.0.lock().expect("nobody panics while adding").len()
+        self.0.lock().expect("the lock is not poisoned").len()
     }
 }
 

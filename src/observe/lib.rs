@@ -1,23 +1,24 @@
-//! What the server reports about itself: counters, histograms and their text formats. Nothing here reads a
-//! clock.
+//! Metrics, traces and helpers for logging. This crate reads no clock: callers pass in the time.
+//!
+//! Start with [`Counter`], which one thread updates and any thread reads. [`Latency`] and [`Buckets`] are histograms, and
+//! [`Text`] renders metrics in the format of Prometheus. [`Traces`] keeps the timings of recent and slow batches.
+//! [`Throttle`] limits repeated log lines, and [`audit`] writes the audit log.
 
 pub mod audit;
 mod buckets;
 mod counter;
 mod latency;
 pub mod lines;
-mod repeats;
-mod seldom;
 mod spans;
 mod text;
+mod throttle;
 mod traces;
 
 pub use audit::{Act, Audit};
 pub use buckets::Buckets;
 pub use counter::{Counter, Kind, LoopCounters, Number};
 pub use latency::{Latency, Published};
-pub use repeats::Repeats;
-pub use seldom::Seldom;
 pub use spans::Spans;
 pub use text::Text;
+pub use throttle::Throttle;
 pub use traces::{Step, Trace, Traces, Wanted};

@@ -19,7 +19,7 @@ pub struct Line {
 static LINES: Mutex<(u64, VecDeque<Line>)> = Mutex::new((0, VecDeque::new()));
 
 pub fn put(line: Line) {
-    let mut lines = LINES.lock().expect("nobody panics with it");
+    let mut lines = LINES.lock().expect("the lock is not poisoned");
     if lines.1.len() == MOST {
         lines.1.pop_front();
     }
@@ -29,7 +29,7 @@ pub fn put(line: Line) {
 
 /// The lines from `number` on that are still kept, and the number of the next line.
 pub fn since(number: u64) -> (u64, Vec<Line>) {
-    let lines = LINES.lock().expect("nobody panics with it");
+    let lines = LINES.lock().expect("the lock is not poisoned");
     let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;
     (lines.0, lines.1.iter().skip(lines.1.len() - count).cloned().collect())
 }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_lines_are_there_for_whoever_asks_in_time() {
+    fn the_newest_lines_are_kept() {
         let (start, _) = since(u64::MAX);
         for nth in 0..MOST + 1 {
             put(Line { level: Level::INFO, at: String::new(), text: nth.to_string() });

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_is_told_and_what_is_gone_is_not() {
+    fn only_completed_spans_are_recorded() {
         let mut spans = Spans::default();
         (1..=5).for_each(|n| spans.begin(n, Nanos(n * 1_000_000)));
         spans.end(2, Nanos(7_000_000));

@@ -136,10 +136,11 @@ fn sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value: impl 
     out.push_str(name);
     for (n, (key, text)) in labels.iter().enumerate() {
         let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' }).expect("a string takes all");
+        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' })
+            .expect("writing to a string cannot fail");
     }
     let end = if labels.is_empty() { "" } else { "}" };
-    writeln!(out, "{end} {value}").expect("a string takes all");
+    writeln!(out, "{end} {value}").expect("writing to a string cannot fail");
 }
 
 #[cfg(test)]

@@ -169,7 +169,7 @@ impl Traces {
             self.minutes.push_back((minute, Vec::with_capacity(SLOWEST)));
         }
         // If the clock was set back, or a new leader's clock is behind, the newest minute takes the batch.
-        let (_, slowest) = self.minutes.back_mut().expect("just made");
+        let (_, slowest) = self.minutes.back_mut().expect("created above");
         let place = slowest.partition_point(|other| other.whole() >= batch.whole());
         if place < SLOWEST {
             slowest.truncate(SLOWEST - 1);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_completed_the_majority_is_named() {
+    fn a_trace_names_the_node_that_completed_the_majority() {
         let mut traces = Traces::default();
         traces.begin(at(10), batch(5, 1));
         traces.on_durable(at(12), Index(5));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_from_the_log_begins_anew() {
+    fn a_cut_batch_starts_a_new_trace() {
         let mut traces = Traces::default();
         (1..=5).for_each(|index| traces.begin(at(index), batch(index, 0)));
         traces.begin(at(9), Trace { epoch: Epoch(2), ..batch(3, 0) });

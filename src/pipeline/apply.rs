@@ -61,12 +61,12 @@ pub struct Apply {
     /// By lane: local reads that wait for a write that is not applied yet.
     reads_after: Vec<ReadsAfter>,
     /// A part of a batch's outcomes was sent early, and has taken room in the edges' lanes.
-    parted: bool,
+    sent_early: bool,
     /// Confirmed reads that wait for their index.
     waiting: BTreeMap<Index, Vec<Reads>>,
     leading: bool,
     /// The epoch in which this node is about to lead: once its first batch is applied, so is all that was decided before.
-    reign: Option<Epoch>,
+    leading_epoch: Option<Epoch>,
     ticks: Nanos,
     /// Leader: the cluster's time at a moment of this machine's clock, and when `ticks` is next updated from it.
     clock: Option<(Nanos, Nanos)>,
@@ -82,7 +82,7 @@ pub struct Apply {
     /// Edge lanes that still have to be told that a snapshot replaced the state: (lane, first sequence that may have an outcome).
     jumped: Vec<(u8, u64)>,
     /// Touches of sessions and leases that are unknown here: checked again when all batches are applied.
-    strangers: Vec<(NodeId, Vec<(u8, u64)>)>,
+    unknown_touches: Vec<(NodeId, Vec<(u8, u64)>)>,
     /// Order was told something in this turn that it must act on.
     told: bool,
     /// The feature level that order knows to be in force.
@@ -110,7 +110,7 @@ struct Cursor {
     /// The command there has begun and wants another turn.
     again: bool,
     /// Up to here the state has prefetched what the commands need.
-    foreseen: usize,
+    prefetched: usize,
 }
 
 impl Apply {
@@ -137,10 +137,10 @@ impl Apply {
             work: 0,
             applied: base.index,
             reads_after,
-            parted: false,
+            sent_early: false,
             waiting: BTreeMap::new(),
             leading: false,
-            reign: None,
+            leading_epoch: None,
             ticks: base.ticks,
             clock: None,
             tick_at: Nanos(0),
@@ -152,7 +152,7 @@ impl Apply {
             changes: Changes::default(),
             own: Vec::new(),
             jumped: Vec::new(),
-            strangers: Vec::new(),
+            unknown_touches: Vec::new(),
             told: false,
             level: 1,
             due_pending: 0,
@@ -268,7 +268,7 @@ impl Apply {
         }
         self.take_order();
         self.tick(now);
-        self.tell_jump();
+        self.announce_jump();
         let (mut due_at, was_open) = (Nanos::MAX, self.is_open());
         if self.serves() {
             self.begin_reads();
@@ -279,9 +279,10 @@ impl Apply {
                 self.apply_some();
                 self.end_reads();
             }
-            if self.queue.is_empty() && self.lanes.order.0.room() > 4 + self.strangers.len() {
-                std::mem::take(&mut self.strangers).into_iter().for_each(|(from, ids)| self.touch(from, ids));
-                self.tell_alarms();
+            if self.queue.is_empty() && self.lanes.order.0.room() > 4 + self.unknown_touches.len() {
+                let touches = std::mem::take(&mut self.unknown_touches);
+                touches.into_iter().for_each(|(from, ids)| self.touch(from, ids));
+                self.log_alarms();
             }
             if !self.machine.is_torn() {
                 self.answer_waiting();
@@ -319,13 +320,13 @@ impl Apply {
             return;
         }
         match self.queue.is_empty() {
-            true => self.tell(ApplyOut::Gone { to: from, ids }),
-            false => self.strangers.push((from, ids)),
+            true => self.notify_order(ApplyOut::Gone { to: from, ids }),
+            false => self.unknown_touches.push((from, ids)),
         }
     }
 
     /// Tells the edges of a replaced state before any result of the new one. Apply waits for an edge whose lane is full.
-    fn tell_jump(&mut self) {
+    fn announce_jump(&mut self) {
         let edges = &mut self.lanes.edges;
         self.jumped.retain(|&(lane, below)| {
             let (tx, _) = &mut edges[usize::from(lane)];
@@ -351,10 +352,10 @@ impl Apply {
                 }
                 ApplyIn::Leading(epoch) => {
                     self.clock = None;
-                    self.reign = epoch;
+                    self.leading_epoch = epoch;
                     self.leading = planted::is(Bug::LeadBeforeOpen) && epoch.is_some();
                     self.due_pending = 0;
-                    self.strangers.clear();
+                    self.unknown_touches.clear();
                     if self.leading {
                         self.machine.lead(self.ticks);
                     } else if epoch.is_some() {
@@ -424,12 +425,12 @@ impl Apply {
             stamp.wall_ms += u64::from(self.me.0);
         }
         self.ticks = self.ticks.max(head.ticks);
-        if let Some(seen) = self.witnessed.as_mut().filter(|_| self.at.foreseen == 0) {
+        if let Some(seen) = self.witnessed.as_mut().filter(|_| self.at.prefetched == 0) {
             seen.push(batch.clone());
         }
         let body = batch.body();
         while self.at.offset < body.len() {
-            if std::mem::take(&mut self.parted) && (!self.others_have_room() || self.must_answer()) {
+            if std::mem::take(&mut self.sent_early) && (!self.others_have_room() || self.must_answer()) {
                 *budget = 0;
             }
             if *budget == 0 {
@@ -437,8 +438,8 @@ impl Apply {
             }
             *budget -= 1;
             let mut rest = &body[self.at.offset..];
-            if self.at.offset >= self.at.foreseen {
-                self.at.foreseen = self.at.offset + self.machine.foresee(rest).max(1);
+            if self.at.offset >= self.at.prefetched {
+                self.at.prefetched = self.at.offset + self.machine.foresee(rest).max(1);
                 *budget = budget.saturating_sub(self.fresh_copies() * COMMANDS_PER_COPY);
             }
             let command = Command::take(&mut rest).ok_or_else(|| broken(batch))?;
@@ -497,10 +498,10 @@ impl Apply {
                 None => self.own.push((lane as u8, sequence)),
             }
             self.reads_after[lane].reach(sequence);
-            if self.reads_after[lane].is_ripe() {
+            if self.reads_after[lane].is_ready() {
                 self.hand_out(stamp.index);
-                self.answer_ripe(lane);
-                self.parted = true;
+                self.answer_ready(lane);
+                self.sent_early = true;
             }
         }
         Ok(true)
@@ -527,17 +528,17 @@ impl Apply {
         }
     }
 
-    pub(crate) fn tell_level(&mut self) {
+    pub(crate) fn announce_level(&mut self) {
         let level = self.machine.core().level();
         if std::mem::replace(&mut self.level, level) != level {
-            self.tell(ApplyOut::Level(level));
+            self.notify_order(ApplyOut::Level(level));
         }
     }
 
     fn after_batch(&mut self, batch: &Batch) {
         self.machine.end_batch();
-        self.tell_level();
-        if batch.has(flag::OPEN) && self.reign == Some(batch.head().epoch) && !self.leading {
+        self.announce_level();
+        if batch.has(flag::OPEN) && self.leading_epoch == Some(batch.head().epoch) && !self.leading {
             self.leading = true;
             self.machine.lead(self.ticks);
         }
@@ -569,27 +570,27 @@ impl Apply {
         let count = self.machine.due(self.ticks, limit, &mut commands);
         if count > 0 {
             self.due_pending += count;
-            self.tell(ApplyOut::Due { count: count as u32, commands });
+            self.notify_order(ApplyOut::Due { count: count as u32, commands });
         }
         self.tick_at
     }
 
     /// Sends order a message that it must act on, and asks for another turn: order has already run in this round, and nothing
     /// else may wake the loop. Mere progress is not sent this way: it can wait for order's next turn.
-    fn tell(&mut self, news: ApplyOut) {
+    fn notify_order(&mut self, news: ApplyOut) {
         self.told = true;
         self.lanes.order.0.post(news);
     }
 
     fn halt(&mut self, why: String) {
         self.halted = true;
-        self.tell(ApplyOut::Halt(why));
+        self.notify_order(ApplyOut::Halt(why));
     }
 }
 
 fn broken(batch: &Batch) -> String {
     format!(
-        "batch {} of epoch {} holds bytes that are no command; its leader runs another release",
+        "batch {} of epoch {} contains an invalid command; its leader runs another release",
         batch.index(),
         batch.epoch()
     )

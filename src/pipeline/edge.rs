@@ -47,7 +47,7 @@ pub struct Edge {
     /// Parcels wait for room in a lane.
     held_back: bool,
     /// Clients have connected, sent something or disconnected since the last turn.
-    heard: bool,
+    has_events: bool,
     /// Parcels taken in.
     taken: u64,
     /// The last parcel from apply, while it is not passed on completely.
@@ -120,7 +120,7 @@ impl Edge {
             connections,
             serving: false,
             held_back: false,
-            heard: false,
+            has_events: false,
             taken: 0,
             passing: None,
             latencies: (0..=NAMES.len()).map(|_| Default::default()).collect(),
@@ -158,7 +158,7 @@ impl Edge {
 
     /// Counts the commands and queries that sessions have issued, accepted connections and parcels taken: it does not change
     /// while clients send only heartbeats.
-    pub fn busyness(&self) -> u64 {
+    pub fn activity(&self) -> u64 {
         self.connections.pending.issued + self.connections.counters.accepted.read() + self.taken
     }
 
@@ -194,7 +194,7 @@ impl Edge {
 
     /// Whether there is anything to do in the next turn.
     pub fn has_news(&self) -> bool {
-        self.heard
+        self.has_events
             || self.held_back
             || self.passing.is_some()
             || !(self.lanes.from_order.is_empty() && self.lanes.from_apply.is_empty())
@@ -203,26 +203,26 @@ impl Edge {
 
     pub fn on_net<N: Net>(&mut self, now: Nanos, event: NetEvent<'_>, net: &mut N) {
         self.connections.now = now;
-        let mut is_news = true;
+        let mut is_commit_notice = true;
         match event {
             NetEvent::Accepted { conn, at, from, by } => {
                 let come = Accepted { at, from, by };
                 self.connections.accept(&mut self.doors, conn, &come, net);
             }
             NetEvent::Bytes { conn, bytes } => self.connections.on_bytes(&mut self.doors, conn, bytes, net),
-            NetEvent::Sent { conn, buffer } => is_news = self.connections.on_sent(conn, buffer),
+            NetEvent::Sent { conn, buffer } => is_commit_notice = self.connections.on_sent(conn, buffer),
             NetEvent::Ended { conn, .. } => self.connections.on_ended(&mut self.doors, conn),
             NetEvent::Datagrams { at, all } => self.doors.on_datagrams(at, all, &mut self.connections),
             NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {} // Edges never dial.
         }
-        self.heard |= is_news;
+        self.has_events |= is_commit_notice;
     }
 
     /// Takes parcels from apply and order, passes on the requests that clients have sent since the last turn, and sends each
     /// connection all its waiting output at once.
     pub fn turn<N: Net>(&mut self, now: Nanos, net: &mut N) -> Turn {
         self.connections.begin_turn(now);
-        self.heard = false;
+        self.has_events = false;
         self.doors.on_turn(now, &mut self.connections);
         let mut again = self.take_parcels();
         again |= self.connections.walk(&mut self.doors);
@@ -337,7 +337,7 @@ impl Edge {
     fn pass_changes(&mut self, outcomes: &Outcomes, at: &mut usize) -> bool {
         let items = &outcomes.changes.items;
         while let Some(&(realm, end)) = items.get(*at) {
-            if self.connections.is_tired() {
+            if self.connections.is_budget_spent() {
                 return false;
             }
             let changes = &outcomes.changes.bytes[begin(items, *at)..end as usize];
@@ -353,7 +353,7 @@ impl Edge {
 
     fn pass_outcomes(&mut self, outcomes: &Outcomes, at: &mut usize) -> bool {
         while let Some(&(sequence, end)) = outcomes.items.get(*at) {
-            if self.connections.is_tired() {
+            if self.connections.is_budget_spent() {
                 return false;
             }
             let reply = &outcomes.replies[begin(&outcomes.items, *at)..end as usize];
@@ -388,7 +388,7 @@ impl Edge {
 
     fn pass_answers(&mut self, answers: &Answers, at: &mut usize) -> bool {
         while let Some(&(tag, end)) = answers.items.get(*at) {
-            if self.connections.is_tired() {
+            if self.connections.is_budget_spent() {
                 return false;
             }
             let bytes = &answers.bytes[begin(&answers.items, *at)..end as usize];
@@ -411,7 +411,7 @@ impl Edge {
     fn answer(&mut self, tag: u64, answer: Answer<'_>) {
         let Some(Who { conn, token, since, level }) = self.connections.pending.answered(tag) else { return };
         if matches!(answer, Answer::Unconfirmed) {
-            self.connections.tell_late(conn, "no majority of the members has confirmed the read");
+            self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }
         let op = if level == Level::Local { READ_LOCAL } else { READ };
         self.took(conn, op, since);

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_posted_to_a_full_lane_follows_in_order() {
+    fn parcels_posted_to_a_full_lane_keep_their_order() {
         let (mut tx, mut rx) = lane(2);
         (1..=5).for_each(|n| tx.post(n));
         assert_eq!((tx.room(), rx.take()), (0, Some(1)));

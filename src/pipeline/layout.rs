@@ -14,9 +14,33 @@ pub enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loop {
     pub name: String,
-    pub places: Vec<Stage>,
+    pub stages: Vec<Stage>,
     /// The core that it is pinned to; `None`: the kernel chooses one.
     pub core: Option<usize>,
+}
+
+impl Loop {
+    pub fn runs(&self, stage: Stage) -> bool {
+        self.stages.contains(&stage)
+    }
+}
+
+/// One end of a lane: a stage, or one of several edges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Endpoint {
+    Stage(Stage),
+    Edge(usize),
+}
+
+impl Endpoint {
+    /// The position in `loops` of the loop that runs this stage.
+    pub fn loop_in(self, loops: &[Loop]) -> usize {
+        let (stage, nth) = match self {
+            Endpoint::Stage(stage) => (stage, 0),
+            Endpoint::Edge(nth) => (Stage::Edge, nth),
+        };
+        (0..loops.len()).filter(|&at| loops[at].runs(stage)).nth(nth).expect("the layout places every stage")
+    }
 }
 
 /// Whether loops are pinned to cores.
@@ -74,7 +98,7 @@ pub fn layout(cores: usize, online: usize, pin: Pin) -> Vec<Loop> {
         Pin::Auto => shape.len() > 1 && shape.len() <= online,
     };
     let core = |n: usize| pinned.then_some(n % online.max(1));
-    (0..).zip(shape).map(|(n, (name, places))| Loop { name, places, core: core(n) }).collect()
+    (0..).zip(shape).map(|(n, (name, stages))| Loop { name, stages, core: core(n) }).collect()
 }
 
 #[cfg(test)]
@@ -83,8 +107,8 @@ mod tests {
 
     fn shown(loops: &[Loop]) -> String {
         let one = |l: &Loop| {
-            let places: Vec<_> = l.places.iter().map(|p| format!("{p:?}").to_lowercase()).collect();
-            places.join(" ") + &l.core.map_or(String::new(), |core| format!("@{core}"))
+            let stages: Vec<_> = l.stages.iter().map(|p| format!("{p:?}").to_lowercase()).collect();
+            stages.join(" ") + &l.core.map_or(String::new(), |core| format!("@{core}"))
         };
         loops.iter().map(one).collect::<Vec<_>>().join(" | ")
     }
@@ -123,10 +147,10 @@ mod tests {
         for cores in 0..200 {
             let loops = layout(cores, cores, Pin::Auto);
             assert!(loops.len() <= cores.max(1));
-            for place in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
-                assert_eq!(loops.iter().flat_map(|l| &l.places).filter(|p| **p == place).count(), 1);
+            for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
+                assert_eq!(loops.iter().flat_map(|l| &l.stages).filter(|p| **p == stage).count(), 1);
             }
-            let edges = loops.iter().flat_map(|l| &l.places).filter(|p| **p == Stage::Edge).count();
+            let edges = loops.iter().flat_map(|l| &l.stages).filter(|p| **p == Stage::Edge).count();
             assert!((1..=EDGES_MAX).contains(&edges));
         }
     }

@@ -1,7 +1,20 @@
-//! The stages between a socket and the state, the lanes between them, and their interface to the drive.
+//! The stages between a client's socket and the replicated state.
 //!
-//! Stages are plain structs: the `on_*` methods take input, `turn` does bounded work and returns. They use no threads, sockets or
-//! files themselves: `drive` gives them the real world, `sim` a virtual one, through the same `ports`.
+//! Start with [`node::Core`], which creates and connects the stages. Then read [`stages::Stages::round`], which runs them.
+//!
+//! | stage | job |
+//! |---|---|
+//! | [`edge`] | serves client connections through the doors |
+//! | [`order`] | gathers commands into batches and drives the consensus algorithm |
+//! | [`store`] | writes the log and the snapshots |
+//! | [`peer`] | exchanges messages with other nodes |
+//! | [`apply`] | applies committed batches to the state and answers reads |
+//!
+//! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of work. Stages send each other
+//! [`parcel`]s through bounded queues, the [`lane`]s. They use no threads, sockets or files, so the simulator runs the same code.
+//!
+//! Only [`layout`] decides which stages share a thread. [`station`] is the interface between a thread's event loop and its
+//! stages.
 
 pub mod apply;
 pub mod edge;
@@ -12,7 +25,6 @@ pub mod order;
 pub mod parcel;
 pub mod peer;
 pub mod reads_after;
-pub mod share;
 pub mod snapshot_files;
 pub mod snapshots;
 pub mod stages;

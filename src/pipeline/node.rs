@@ -1,4 +1,4 @@
-//! The stages of a node, and the lanes that connect them.
+//! Creates the stages of a node from its data directory, and connects them with lanes.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use quorate_replica::{Found, Options, Replica, Standing, Timing};
 use crate::apply::{Apply, ApplyLanes};
 use crate::edge::{self, Edge};
 use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, silent};
-use crate::layout::Stage;
+use crate::layout::{Endpoint, Stage};
 use crate::order::{EdgeLanes, Order, OrderLanes, OrderLimits};
 use crate::parcel::{Answer, Ask};
 use crate::peer::{DirKey, Peers, Roll};
 use crate::snapshot_files::{self, SnapshotFiles};
-use crate::stages::{Rests, Stages};
+use crate::stages::{LastTurns, Stages};
 use crate::store::Store;
 
 /// All stages of a node except the edges.
@@ -25,7 +25,7 @@ pub struct Core {
     pub order: Order,
     pub store: Store,
     pub apply: Apply,
-    pub rests: Rests,
+    pub last_turns: LastTurns,
 }
 
 /// Sizes and times of a node; the defaults are those of a server.
@@ -81,13 +81,6 @@ const EDGE_LANE: usize = 64;
 const EDGE_NEWS: usize = 1024;
 const ADMIN_LANE: usize = 16;
 
-/// One end of a lane: a stage, or one of several edges.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spot {
-    Stage(Stage),
-    Edge(usize),
-}
-
 /// The admin door's ends of its lanes to and from order.
 pub struct AdminEnd {
     pub asks: Tx<(u64, Ask)>,
@@ -117,7 +110,7 @@ impl Core {
         media: &mut impl Media,
         tuning: &Tuning,
         edges: usize,
-        bell: impl Fn(Spot, Spot) -> Arc<dyn Bell>,
+        bell: impl Fn(Endpoint, Endpoint) -> Arc<dyn Bell>,
     ) -> Result<(Core, Vec<edge::Lanes>, AdminEnd), OpenError> {
         let Opened { cluster, node, marks, log, report, .. } = opened;
         let (boot, incarnation, commit) = (marks.boot, marks.incarnation, marks.commit);
@@ -137,7 +130,7 @@ impl Core {
         let others = fit.iter().map(|(base, _)| base.index).chain(rest);
         let debris = others.filter(|&index| index != base.index).collect();
 
-        let at = Spot::Stage;
+        let at = Endpoint::Stage;
         let (order_to_store, store_from_order) =
             lane_with_bell(STORE_LANE, bell(at(Stage::Order), at(Stage::Store)));
         let (store_to_order, order_from_store) =
@@ -162,7 +155,7 @@ impl Core {
         let (order_answers, answers) = lane(ADMIN_LANE);
         let (mut order_edges, mut apply_edges, mut ends) = (Vec::new(), Vec::new(), Vec::new());
         for n in 0..edges {
-            let edge = Spot::Edge(n);
+            let edge = Endpoint::Edge(n);
             let (to_order, rx) = lane_with_bell(EDGE_LANE, bell(edge, at(Stage::Order)));
             let (tx, from_order) = lane_with_bell(EDGE_NEWS, bell(at(Stage::Order), edge));
             order_edges.push(EdgeLanes { rx, tx });
@@ -215,7 +208,7 @@ impl Core {
         // Other nodes may connect before order's first turn.
         peers.know(Roll(order.replica().config().clone()), order.replica().keys());
         let store = Store::new(log, files, store_from_order, store_to_order);
-        Ok((Core { peers, order, store, apply, rests: Rests::default() }, ends, operator))
+        Ok((Core { peers, order, store, apply, last_turns: LastTurns::default() }, ends, operator))
     }
 
     /// Sets the key with which this node proves its identity to the others. `salt` is random and new in each boot.
@@ -226,8 +219,15 @@ impl Core {
 
     /// All stages for one shared loop, with its edge if it has one.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
-        let Core { peers, order, store, apply, rests } = self;
-        Stages { edge, order: Some(order), store: Some(store), peers: Some(peers), apply: Some(apply), rests }
+        let Core { peers, order, store, apply, last_turns } = self;
+        Stages {
+            edge,
+            order: Some(order),
+            store: Some(store),
+            peers: Some(peers),
+            apply: Some(apply),
+            last_turns,
+        }
     }
 
     /// Describes what the stages are waiting for.

@@ -29,7 +29,7 @@ pub use proof::Proofs;
 pub use questions::{Asked, DOUBT, Desk, Question, take_answer};
 use quorate_base::ports::{Ended, Names, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
-use quorate_observe::{Audit, Repeats};
+use quorate_observe::{Audit, Throttle};
 use quorate_replica::{Hello, Msg, Standing};
 pub use roll::Roll;
 pub use secrets::Secrets;
@@ -110,10 +110,10 @@ pub struct Peers {
     inlets: BTreeMap<ConnId, Inlet>,
     /// Inlets that have not identified themselves yet.
     strangers: Strangers,
-    repeats: Repeats<Option<IpAddr>>,
+    throttle: Throttle<Option<IpAddr>>,
     /// The newest call of each caller; the last caller is at the end. An older call is refused: it is stale, or comes from a data
     /// directory that was put back to an old copy.
-    heard: Vec<(MemberId, (BootCount, u64))>,
+    latest_calls: Vec<(MemberId, (BootCount, u64))>,
     /// Connections made in this boot.
     calls: u64,
     tokens: u64,
@@ -158,8 +158,8 @@ impl Peers {
             links: BTreeMap::new(),
             inlets: BTreeMap::new(),
             strangers: Strangers::default(),
-            repeats: Repeats::default(),
-            heard: Vec::new(),
+            throttle: Throttle::default(),
+            latest_calls: Vec::new(),
             calls: 0,
             tokens: 0,
             rx,
@@ -219,7 +219,7 @@ impl Peers {
             NetEvent::Accepted { conn, at: quorate_base::ports::Listener::PEERS, by, from } => {
                 let address = Some(from.ip());
                 self.inlets.insert(*conn, Inlet { by: by.clone(), address, ..Inlet::default() });
-                if let Some(oldest) = self.strangers.come(now, *conn) {
+                if let Some(oldest) = self.strangers.admit(now, *conn) {
                     self.inlets.remove(&oldest);
                     net.close(oldest);
                 }
@@ -231,8 +231,8 @@ impl Peers {
                 Some(id) if self.speaks_for(by.as_deref(), id, None) => self.on_dialled(now, id, *conn, net),
                 Some(id) => {
                     let subject = by.as_ref().map(|by| by.subject.as_str());
-                    if let Some(more) = self.repeats.say(now, "certificate", self.links[&id].ip()) {
-                        tracing::warn!(%id, subject, more, "who answers there has a certificate, but not this node's");
+                    if let Some(more) = self.throttle.event(now, "certificate", self.links[&id].ip()) {
+                        tracing::warn!(%id, subject, more, "the peer's certificate does not name the dialled node");
                     }
                     net.close(*conn);
                     self.on_link_lost(now, id, false);
@@ -268,8 +268,8 @@ impl Peers {
                     Err(why) => {
                         self.news = true;
                         let (address, peer) = (inlet.address, inlet.from);
-                        if let Some(more) = self.repeats.say(now, why, address) {
-                            tracing::warn!(?address, ?peer, why, more, "hanging up on a peer");
+                        if let Some(more) = self.throttle.event(now, why, address) {
+                            tracing::warn!(?address, ?peer, why, more, "closing a peer's connection");
                         }
                         self.strangers.forget(*conn);
                         self.counters.malformed.add(1);
@@ -360,7 +360,7 @@ impl Peers {
         self.trips.forget(id);
         let link = self.links.get_mut(&id).expect("it was dialled");
         (link.state, link.greeting, link.outbox, link.pause) = (LinkState::Up(conn), None, first, REDIAL);
-        self.tell(PeerOut::Up(id));
+        self.notify_order(PeerOut::Up(id));
     }
 
     fn on_link_lost(&mut self, now: Nanos, id: NodeId, refused: bool) {
@@ -376,11 +376,11 @@ impl Peers {
         link.outbox.clear();
         link.in_flight = false;
         if was_up || refused {
-            self.tell(PeerOut::Down { id, refused });
+            self.notify_order(PeerOut::Down { id, refused });
         }
     }
 
-    fn tell(&mut self, news: PeerOut) {
+    fn notify_order(&mut self, news: PeerOut) {
         if self.backlog.is_empty() && self.tx.room() > 0 {
             self.tx.send(news);
         } else {
@@ -484,9 +484,9 @@ impl Peers {
                     turn.again = true;
                 }
                 LinkState::Greeted { conn, until } if until <= now => {
-                    if let Some(more) = self.repeats.say(now, "no proof", link.ip()) {
-                        tracing::warn!(peer = %id, address = %link.address, more, "no proof of the cluster's secret came \
-                            from there in time: that node is still starting, or has another --peer-secret");
+                    if let Some(more) = self.throttle.event(now, "no proof", link.ip()) {
+                        tracing::warn!(peer = %id, address = %link.address, more, "the peer did not prove the cluster's \
+                            secret in time: it is still starting, or has another --peer-secret");
                     }
                     net.close(conn);
                     lost.push(*id);

@@ -29,7 +29,7 @@ impl ReadsAfter {
             let query = &queries[start..item.end as usize];
             start = item.end as usize;
             let group = match item.after {
-                ripe if ripe <= reached => &mut now,
+                take_ready if take_ready <= reached => &mut now,
                 write => self.waiting.entry(write).or_insert_with(none),
             };
             group.queries.extend_from_slice(query);
@@ -44,12 +44,12 @@ impl ReadsAfter {
     }
 
     /// Takes reads whose write is applied.
-    pub fn ripe(&mut self) -> Option<Reads> {
+    pub fn take_ready(&mut self) -> Option<Reads> {
         let first = self.waiting.first_entry()?;
         (*first.key() <= self.reached).then(|| first.remove())
     }
 
-    pub fn is_ripe(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.waiting.first_key_value().is_some_and(|(write, _)| *write <= self.reached)
     }
 }
@@ -82,12 +82,12 @@ mod tests {
         behind.reach(4);
         let now = behind.sift(reads(&[(0, "a"), (5, "bb"), (4, "c"), (7, "d"), (5, "eee")]));
         assert_eq!(shown(&now), [(0, "a"), (2, "c")]);
-        assert!(!behind.is_ripe() && behind.ripe().is_none());
+        assert!(!behind.is_ready() && behind.take_ready().is_none());
         behind.reach(5);
-        assert_eq!(shown(&behind.ripe().unwrap()), [(1, "bb"), (4, "eee")]);
-        assert!(behind.ripe().is_none());
+        assert_eq!(shown(&behind.take_ready().unwrap()), [(1, "bb"), (4, "eee")]);
+        assert!(behind.take_ready().is_none());
         behind.reach(9);
-        assert_eq!(shown(&behind.ripe().unwrap()), [(3, "d")]);
+        assert_eq!(shown(&behind.take_ready().unwrap()), [(3, "d")]);
         assert_eq!(shown(&behind.sift(reads(&[(8, "f")]))), [(0, "f")]);
     }
 }

@@ -42,7 +42,7 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         let best = *pair.last().expect("it has one at least");
         snapshot_files.files.extend(pair);
         match sealed(media, cluster, best) {
-            Ok((base, length)) if goes_on(log, &base) => snapshot_files.fit.push((base, length)),
+            Ok((base, length)) if continues(log, &base) => snapshot_files.fit.push((base, length)),
             Ok(_) => snapshot_files.rest.push(index),
             Err(why) => {
                 tracing::warn!("{why}");
@@ -67,12 +67,12 @@ fn sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<(Bas
     if let Some(found) = state::format_of(first.bytes()).filter(|&found| found != known) {
         return Err(BadSnapshot::Version { file, found, known, wrote, here });
     }
-    let damaged = BadSnapshot::Damaged { file, what: "its seal does not say where the log goes on" };
+    let damaged = BadSnapshot::Damaged { file, what: "its seal does not record where the log continues" };
     Ok((base.ok_or(damaged)?, trailer.length))
 }
 
 /// Whether the log continues from that snapshot: it is the log's base, or the log has the batch after which it was taken.
-fn goes_on(log: &Log, base: &Base) -> bool {
+fn continues(log: &Log, base: &Base) -> bool {
     let own = log.sup().marks.base;
     let head = |index: Index| log.slot(index).and_then(|slot| slot.head);
     match base.index.cmp(&own.index) {

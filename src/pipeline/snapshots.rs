@@ -177,7 +177,7 @@ impl Loading {
             self.fed += block.len() as u64;
             match self.feed(&block) {
                 Ok(machine) => made = machine,
-                Err(why) => self.failed = Some(complaint(self.base.index, &*why)),
+                Err(why) => self.failed = Some(load_error(self.base.index, &*why)),
             }
         }
         match self.failed.take_if(|_| self.under_way == 0) {
@@ -205,7 +205,7 @@ impl Loading {
     }
 }
 
-fn complaint(index: Index, why: &dyn std::fmt::Display) -> String {
+fn load_error(index: Index, why: &dyn std::fmt::Display) -> String {
     format!("the snapshot at {index} cannot be loaded: {why}")
 }
 
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_said_once_no_read_is_under_way() {
+    fn a_read_error_is_reported_when_no_read_is_in_flight() {
         let base = Base { index: Index(7), ..Base::default() };
         let mut loading = Loading::new(base, 10 << 20);
         let piece = || Block::copy_of(&[0; READ]);

@@ -75,16 +75,16 @@ pub struct Store {
     /// The watermark that some frame on disk carries.
     marked: Index,
     /// The commit point that the last frame carries.
-    told: Index,
+    framed_commit: Index,
     /// The durable head and the commit point for the next state frame, and until when it waits for another batch.
     quiet: ([Index; 2], Nanos),
     /// The log below this is no longer needed. It is recycled up to the first write in flight.
-    needless: Index,
+    recycle_below: Index,
     supers: Supers,
     space: Space,
     snapshots: Snapshots,
     /// A disk operation has completed since the last turn.
-    heard: bool,
+    has_events: bool,
     /// The process is about to end: no more input is taken.
     closing: bool,
     failed: bool,
@@ -124,13 +124,13 @@ impl Store {
             reads: Vec::new(),
             next_fetch: 0,
             marked: log.durable(),
-            told: log.commit(),
+            framed_commit: log.commit(),
             quiet: ([Index(0); 2], Nanos(0)),
-            needless: Index(0),
+            recycle_below: Index(0),
             supers: Supers::default(),
             space: Space::default(),
             snapshots: Snapshots::new(log.cluster(), snapshots),
-            heard: false,
+            has_events: false,
             closing: false,
             failed: false,
             log,
@@ -148,7 +148,7 @@ impl Store {
 
     /// Whether there is anything to do in the next turn.
     pub fn has_news(&self) -> bool {
-        self.heard || !self.rx.is_empty() || !self.out.is_empty() && self.tx.room() > 0
+        self.has_events || !self.rx.is_empty() || !self.out.is_empty() && self.tx.room() > 0
     }
 
     /// Describes the work in progress.
@@ -178,10 +178,12 @@ impl Store {
             }
             _ => result,
         };
-        let had_heard = std::mem::replace(&mut self.heard, true);
+        let had_heard = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
             // Only the last write of a batch needs a turn.
-            (Op::Append { fence, index }, Ok(_)) => self.heard = self.on_appended(fence, index) || had_heard,
+            (Op::Append { fence, index }, Ok(_)) => {
+                self.has_events = self.on_appended(fence, index) || had_heard
+            }
             (Op::State(watermark), Ok(_)) => self.marked = self.marked.max(watermark),
             (Op::Super, Ok(_)) => self.on_super(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
@@ -195,7 +197,7 @@ impl Store {
     }
 
     pub fn turn(&mut self, now: Nanos, disk: &mut impl Disk) -> Turn {
-        self.heard = false;
+        self.has_events = false;
         if self.failed {
             self.flush();
             return Turn::IDLE;
@@ -214,7 +216,7 @@ impl Store {
         if !self.repairs.is_empty() && !self.supers.moves_end() {
             self.start_repairs(disk);
         }
-        let quiet = self.mark_when_dry(now, disk);
+        let quiet = self.mark_when_idle(now, disk);
         let left = self.log.left(!self.is_blocked());
         let check = self.snapshots.turn(now, left, &mut self.ops, disk);
         self.flush();
@@ -262,7 +264,7 @@ impl Store {
                     below <= self.supers.coming_base().unwrap_or(base).next(),
                     "recycling above the base"
                 );
-                self.needless = below;
+                self.recycle_below = below;
             }
             StoreIn::Repair { batch } => {
                 let crowded = self.repairs.len() >= REPAIRS_MAX && self.ops.touch_repairs();
@@ -299,8 +301,8 @@ impl Store {
     /// batch that a majority has, but this disk does not yet, may already lie below a snapshot.
     fn recycle(&mut self) {
         let first_written = self.flight.front().map_or(Index(u64::MAX), |flight| flight.index);
-        if self.needless > self.log.sup().marks.base.index.next()
-            || self.needless <= self.log.first()
+        if self.recycle_below > self.log.sup().marks.base.index.next()
+            || self.recycle_below <= self.log.first()
             || self.ops.touch_old_segments()
             || self.supers.moves_end()
         {
@@ -308,10 +310,10 @@ impl Store {
         }
         let surplus = u64::from(planted::is(Bug::RecycleTooMuch)) * u64::from(self.log.params().slots());
         let before = self.log.left(false);
-        self.log.recycle(Index(self.needless.min(first_written).0 + surplus));
+        self.log.recycle(Index(self.recycle_below.min(first_written).0 + surplus));
         self.snapshots.on_recycled(self.log.left(false) - before);
-        if first_written >= self.needless {
-            self.needless = Index(0);
+        if first_written >= self.recycle_below {
+            self.recycle_below = Index(0);
         }
     }
 
@@ -335,7 +337,7 @@ impl Store {
             && (self.flight.is_empty()
                 || self.flight_bytes + batch.block().padded().len() <= params.window_bytes)
         {
-            let (epoch, batch) = self.queue.pop_front().expect("just seen");
+            let (epoch, batch) = self.queue.pop_front().expect("checked above");
             may_take = may_take.saturating_sub(batch.block().padded().len() as u64);
             if self.append(epoch, &batch, disk).is_err() {
                 self.queue.push_front((epoch, batch));
@@ -347,7 +349,7 @@ impl Store {
     fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), NoPlace> {
         let (index, bytes) = (batch.index(), batch.block().padded().len());
         let writes = self.log.append(batch)?;
-        self.told = self.log.commit();
+        self.framed_commit = self.log.commit();
         self.writer = epoch;
         self.flight.push_back(Flight { index, epoch, bytes, left: writes.len() });
         self.flight_bytes += bytes;
@@ -356,7 +358,7 @@ impl Store {
             let mut op = Op::Append { fence: self.fence, index };
             if nth == frame && planted::is(Bug::AckWithoutHeader) {
                 op = Op::State(Index(0));
-                self.flight.back_mut().expect("just put there").left -= 1;
+                self.flight.back_mut().expect("inserted above").left -= 1;
             }
             self.ops.write(op, write, disk);
         }
@@ -382,7 +384,7 @@ impl Store {
             self.written = self.written.max(index);
         }
         while self.flight.front().is_some_and(|flight| flight.left == 0) {
-            let done = self.flight.pop_front().expect("just seen");
+            let done = self.flight.pop_front().expect("checked above");
             self.flight_bytes -= done.bytes;
             self.written = self.written.max(done.index);
             self.writer = done.epoch;
@@ -408,12 +410,12 @@ impl Store {
     /// When no batch is in flight, writes a frame that says how far the log is durable and decided. The next batch's frame would
     /// say the same, so this waits a moment for that batch: a single writer would otherwise pay for three writes instead of two.
     /// Returns when to look again.
-    fn mark_when_dry(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
+    fn mark_when_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let awaited = !self.closing && (self.waiting.is_some() || !self.rx.is_empty());
         let dry = self.flight.is_empty() && !awaited;
         if dry
             && !self.supers.moves_end()
-            && (self.log.durable > self.marked || self.log.commit() > self.told)
+            && (self.log.durable > self.marked || self.log.commit() > self.framed_commit)
             && !self.ops.touch_state()
             && self.log.has_segment()
         {
@@ -424,7 +426,7 @@ impl Store {
             if now < self.quiet.1 && !self.closing {
                 return self.quiet.1;
             }
-            self.told = self.log.commit();
+            self.framed_commit = self.log.commit();
             let write = self.log.state_frame();
             self.ops.write(Op::State(self.log.durable), write, disk);
         }
@@ -439,8 +441,9 @@ impl Store {
 
     /// Whether no log write is in flight, and the watermark is on the disk.
     pub fn is_closed(&self) -> bool {
-        let told = self.log.durable <= self.marked || !self.log.has_segment() || self.supers.moves_end();
-        self.failed || self.flight.is_empty() && told && !self.ops.touch_state()
+        let framed_commit =
+            self.log.durable <= self.marked || !self.log.has_segment() || self.supers.moves_end();
+        self.failed || self.flight.is_empty() && framed_commit && !self.ops.touch_state()
     }
 
     fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
@@ -527,7 +530,7 @@ impl Store {
         self.written = self.log.last();
         self.reported = self.log.durable;
         self.marked = self.log.durable;
-        self.told = self.log.commit();
+        self.framed_commit = self.log.commit();
         self.unknown.retain(|&index| self.log.slot(index).is_some());
         self.repairs.retain(|index, _| self.unknown.contains(index));
     }

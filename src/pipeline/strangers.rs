@@ -20,7 +20,7 @@ pub struct Strangers {
 
 impl Strangers {
     /// Adds a connection. Returns the one to close in exchange, if all places were taken.
-    pub fn come(&mut self, now: Nanos, conn: ConnId) -> Option<ConnId> {
+    pub fn admit(&mut self, now: Nanos, conn: ConnId) -> Option<ConnId> {
         self.waiting.push_back((now.plus(PATIENCE), conn));
         if self.waiting.len() > PLACES { self.waiting.pop_front().map(|(_, oldest)| oldest) } else { None }
     }

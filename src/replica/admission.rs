@@ -15,7 +15,7 @@ use crate::core::{Effect, Replica};
 /// An election raises the epoch by one, so no series of elections explains a larger leap.
 const EPOCH_LEAP: u64 = 1 << 32;
 /// Refusals are logged at most once in this time, with their number.
-const TELL_EVERY: Nanos = Nanos(60_000_000_000);
+const LOG_EVERY: Nanos = Nanos(60_000_000_000);
 
 /// The place of a configuration in a log. Of two logs, the one with the later place has the newer configuration.
 pub(super) type ConfigPoint = (Epoch, Index);
@@ -29,34 +29,60 @@ pub(super) struct Shown {
     lacks_me: bool,
 }
 
-/// Refused messages since the last log line about them.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Unheard {
-    count: u64,
-    told: Option<Nanos>,
+/// The membership according to other nodes, and the count of refused messages.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Admission {
+    /// The newest configuration that another node has shown: its place, which only grows, and its members.
+    newest_shown: (ConfigPoint, Vec<Member>),
+    removed: bool,
+    /// The number of messages refused since the last log line, and the time of that line.
+    refused: u64,
+    logged_at: Option<Nanos>,
+}
+
+impl Admission {
+    /// Whether this node was a member and has been removed.
+    pub fn is_removed(&self) -> bool {
+        self.removed
+    }
+
+    /// The index of the newest configuration that another node has shown.
+    pub fn newest_shown_at(&self) -> Index {
+        self.newest_shown.0.1
+    }
+
+    /// Counts a refused message. If a log line is due, returns the number of refusals since the last one.
+    fn count_refusal(&mut self, now: Nanos) -> Option<u64> {
+        self.refused += 1;
+        self.logged_at.is_none_or(|at| now.since(at) >= LOG_EVERY).then(|| {
+            self.logged_at = Some(now);
+            std::mem::take(&mut self.refused)
+        })
+    }
 }
 
 impl Replica {
     /// Whether this message is accepted from this sender.
-    pub(super) fn hears(&mut self, now: Nanos, voice: MemberId, msg: &Msg) -> bool {
-        if self.is_refused(voice) {
+    pub(super) fn admits(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> bool {
+        if self.is_refused(sender) {
             return false;
         }
         if planted::is(Bug::HearStrangers) {
             return true;
         }
-        if let Some(epoch) = msg.epoch().filter(|epoch| epoch.0 > self.promised.0.saturating_add(EPOCH_LEAP))
+        if let Some(epoch) =
+            msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_LEAP))
         {
-            let promised = self.promised;
-            return self.ignore(now, voice, || {
-                format!("it speaks of epoch {epoch}, this node has promised {promised}, and no elections explain that")
+            let promised = self.promised();
+            return self.ignore(now, sender, || {
+                format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
-        let stands = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
-        let may = |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !stands);
+        let campaigns = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
+        let may = |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !campaigns);
         if matches!(msg, Msg::Membership { .. })
-            || may(self.config().role(voice))
-            || may(self.role_in_force(voice))
+            || may(self.config().role(sender))
+            || may(self.role_in_force(sender))
             // A batch that fits a lost slot proves itself: any sender will do.
             || matches!(msg, Msg::Have { batch } if self.log.mends(batch))
         {
@@ -74,59 +100,54 @@ impl Replica {
                 | Msg::Change { .. }
                 | Msg::Changed { .. }
         );
-        let shown = self.incarnations.shown(voice).filter(|shown| shown.place > newest && !is_for_clients);
+        let shown = self.incarnations.shown(sender).filter(|shown| shown.place > newest && !is_for_clients);
         if may(shown.and_then(|shown| shown.role)) && !planted::is(Bug::DeafToNewMembers) {
             return true;
         }
-        if stands {
-            self.show_membership(voice.id);
+        if campaigns {
+            self.show_membership(sender.id);
         }
-        let (at, what) = (newest.1, if stands { "a voter" } else { "a member" });
-        self.ignore(now, voice, || {
-            format!("it is not {what} by the configuration at {at}; if it was removed or its disk replaced, stop it")
+        let (at, what) = (newest.1, if campaigns { "a voter" } else { "a member" });
+        self.ignore(now, sender, || {
+            format!("it is not {what} in the configuration at {at}; if it was removed or its disk replaced, stop it")
         })
     }
 
     /// Whether some configuration in this log names the node, or it has shown a newer one that does.
-    pub fn may_know(&self, voice: MemberId) -> bool {
+    pub fn may_know(&self, sender: MemberId) -> bool {
         let newest = self.config_place();
-        let shown = self.incarnations.shown(voice).filter(|shown| shown.place > newest);
+        let shown = self.incarnations.shown(sender).filter(|shown| shown.place > newest);
         shown.is_some_and(|shown| shown.role.is_some())
-            || self.log.configs().iter().any(|(_, config)| config.names(voice))
+            || self.log.configs().iter().any(|(_, config)| config.names(sender))
     }
 
     /// The nodes to connect to: all peers, and the members by a newer configuration that another node has shown.
     pub fn contacts(&self) -> Vec<&Member> {
-        let mut all = self.fellows();
-        let (place, members) = &self.elsewhere;
-        let is_news = |member: &&Member| {
+        let mut all = self.other_members();
+        let (place, members) = &self.admission.newest_shown;
+        let is_new = |member: &&Member| {
             *place > self.config_place()
                 && member.id != self.options.me
                 && !all.iter().any(|old| old.id == member.id)
         };
-        let more: Vec<&Member> = members.iter().filter(is_news).collect();
+        let more: Vec<&Member> = members.iter().filter(is_new).collect();
         all.extend(more);
         all
     }
 
     /// The node's role in the configurations in force before the newest: the newest of these that names it counts.
-    pub(super) fn role_in_force(&self, voice: MemberId) -> Option<Role> {
+    pub(super) fn role_in_force(&self, sender: MemberId) -> Option<Role> {
         let since = self.log.config_of(self.commit).0;
         let mut in_force = self.log.configs().iter().rev().skip(1).take_while(|(at, _)| *at >= since);
-        in_force.find_map(|(_, config)| config.role(voice))
+        in_force.find_map(|(_, config)| config.role(sender))
     }
 
     /// Counts a refusal, and now and then logs a line for the operator. Returns false.
-    fn ignore(&mut self, now: Nanos, voice: MemberId, why: impl FnOnce() -> String) -> bool {
+    fn ignore(&mut self, now: Nanos, sender: MemberId, why: impl FnOnce() -> String) -> bool {
         self.counts.strangers += 1;
-        self.unheard.count += 1;
-        if self.unheard.told.is_none_or(|told| now.since(told) >= TELL_EVERY) {
-            let count = std::mem::take(&mut self.unheard.count);
-            self.unheard.told = Some(now);
-            self.out.push(Effect::Tell(format!(
-                "node {voice} is not listened to: {} ({count} such words)",
-                why()
-            )));
+        if let Some(count) = self.admission.count_refusal(now) {
+            self.out
+                .push(Effect::Tell(format!("ignoring node {sender}: {} (messages ignored: {count})", why())));
         }
         false
     }
@@ -135,24 +156,25 @@ impl Replica {
     /// of the other voters in its configuration say so, since a removed node may never learn that the removal was committed.
     /// Strangers do not count: under `quorate etcd` they could end the process.
     pub(super) fn notice_removal(&mut self) {
-        let (me, newest) = (self.voice(), self.config_place());
-        let says = |voter: &Member| {
-            let voice = MemberId { id: voter.id, incarnation: voter.incarnation };
-            self.incarnations.shown(voice).is_some_and(|shown| shown.lacks_me && shown.place >= newest)
+        let (me, newest) = (self.member_id(), self.config_place());
+        let confirms = |voter: &Member| {
+            let sender = MemberId { id: voter.id, incarnation: voter.incarnation };
+            self.incarnations.shown(sender).is_some_and(|shown| shown.lacks_me && shown.place >= newest)
         };
-        let others: Vec<bool> = self.config().voters().filter(|voter| voter.id != me.id).map(says).collect();
+        let others: Vec<bool> =
+            self.config().voters().filter(|voter| voter.id != me.id).map(confirms).collect();
         let is_decided = !self.config().names(me) && newest.1 <= self.commit
-            || 2 * others.iter().filter(|says| **says).count() > others.len();
+            || 2 * others.iter().filter(|confirms| **confirms).count() > others.len();
         let was_member = || self.log.configs().iter().any(|(_, config)| config.names(me));
-        let is_removed = is_decided && (self.removed || was_member());
-        if is_removed && !self.removed {
+        let is_removed = is_decided && (self.admission.removed || was_member());
+        if is_removed && !self.admission.removed {
             self.out.push(Effect::Tell(
-                "this node has been removed from the cluster, and no member listens to it any more: stop it. To join again \
-                 it needs a new data directory"
+                "this node has been removed from the cluster, and the members ignore it: stop it. To join again it needs a \
+                 new data directory"
                     .into(),
             ));
         }
-        self.removed = is_removed;
+        self.admission.removed = is_removed;
     }
 
     /// The place of the newest configuration. For one that the snapshot covers, the snapshot's epoch is used: no log has an
@@ -168,29 +190,33 @@ impl Replica {
         let (epoch, at) = self.config_place();
         if at.0 > 0 {
             let config = self.config().clone();
-            self.say(to, Msg::Membership { epoch, at, config });
+            self.send(to, Msg::Membership { epoch, at, config });
         }
     }
 
     pub(super) fn on_membership(
         &mut self,
         now: Nanos,
-        voice: MemberId,
+        sender: MemberId,
         place: ConfigPoint,
         config: &Membership,
     ) {
-        let lacks_me = !config.names(self.voice());
-        self.note_shown(voice, Shown { place, role: config.role(voice), lacks_me });
+        let lacks_me = !config.names(self.member_id());
+        self.note_shown(sender, Shown { place, role: config.role(sender), lacks_me });
         self.notice_removal();
-        if place > self.config_place().max(self.elsewhere.0) && config.names(voice) {
-            self.elsewhere = (place, config.members().to_vec());
+        if place > self.config_place().max(self.admission.newest_shown.0) && config.names(sender) {
+            self.admission.newest_shown = (place, config.members().to_vec());
         }
-        let me = self.voice();
-        if place > self.config_place() && self.config().names(me) && !config.names(me) && !self.removed {
+        let me = self.member_id();
+        if place > self.config_place()
+            && self.config().names(me)
+            && !config.names(me)
+            && !self.admission.removed
+        {
             let at = place.1;
-            self.ignore(now, voice, || {
+            self.ignore(now, sender, || {
                 format!(
-                    "by its configuration at {at} this node is no member any more; if it was removed, stop it"
+                    "its configuration at {at} does not include this node; if this node was removed, stop it"
                 )
             });
         }

@@ -7,83 +7,72 @@ use quorate_journal::parcel::{Marks, StoreIn};
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// The most batches read from the disk for peers at a time.
-const WANTED_MAX: usize = 64;
-
 impl Replica {
     /// The store reports that every batch up to `upto` is on stable media.
     pub fn on_durable(&mut self, now: Nanos, upto: Index) {
-        // A report from before a cut may include batches that the cut removes.
-        let upto = self.cutting.map_or(upto, |after| upto.min(after)).min(self.log.last());
-        self.written = self.written.max(upto);
-        self.settle_durable();
-        self.tidy(now);
+        self.disk.on_written(upto.min(self.log.last()));
+        self.update_durable();
+        self.finish_step(now);
     }
 
-    /// Sets `durable` to the end of what is written, or to the slot before the first one that is damaged or whose repair is
-    /// not durable yet.
-    pub(super) fn settle_durable(&mut self) {
-        let base = self.marked_base;
-        let before = self.durable;
-        self.durable =
-            self.log.first_missing().map_or(self.written, |bad| bad.prev().min(self.written)).max(base);
-        if self.durable > before {
-            self.tell_durable();
+    /// Recomputes the durable index after a write or a change of the log. A follower acknowledges any progress.
+    pub(super) fn update_durable(&mut self) {
+        if self.disk.update(self.log.first_missing()) {
+            self.acknowledge_durable();
         }
     }
 
     /// The log has no spare segment, or has one again. If a follower went on appending to a full log, it would have to
     /// stop.
     pub fn on_full(&mut self, now: Nanos, full: bool) {
-        self.full = full;
-        self.refusing = self.refusing.filter(|_| full);
+        self.space.set_full(full);
         if !full {
-            self.point_out();
+            self.report_log_end();
         }
-        self.tidy(now);
+        self.finish_step(now);
     }
 
     /// A batch that was on the disk cannot be read back. It still counts as held in elections, and is fetched from other
     /// members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
         // A report about the copy that is being repaired is outdated.
-        let is_news = !self.log.is_mending(index) && !self.log.is_unknown(index);
-        if is_news && index > self.log.base().index && index <= self.log.last() {
+        let is_new = !self.log.is_mending(index) && !self.log.is_unknown(index);
+        if is_new && index > self.log.base().index && index <= self.log.last() {
             match self.log.batch(index).cloned() {
                 Some(batch) => self.rewrite(batch), // The intact copy is in memory.
                 None => {
                     self.log.lose(index);
-                    self.stand_back(now);
-                    self.ask_for_unknown();
+                    self.step_down(now);
+                    self.request_unknown_batch();
                 }
             }
-            self.settle_durable();
+            self.update_durable();
         }
-        self.tidy(now);
+        self.finish_step(now);
     }
 
     /// The contents for the superblock. They never claim more than this node's disk holds.
     pub(super) fn marks(&self) -> Marks {
-        let head = self.durable.max(self.log.base().index);
+        let head = self.durable().max(self.log.base().index);
         let commit = self.commit.min(head);
         let (config_at, config) = self.log.config_of(commit).clone();
         Marks {
-            promised: self.promised,
-            vote: self.vote,
+            promised: self.promised(),
+            vote: self.vote(),
             history: self.log.epoch(head).unwrap_or_default(),
             commit,
             base: self.log.base(),
             config,
             config_at,
-            incarnation: self.incarnation,
-            boot: self.boot,
+            incarnation: self.incarnation(),
+            boot: self.boot(),
         }
     }
 
     /// The commit point, if a restart may rely on it. `None`: this node learnt it in an epoch whose promise is not durable
     /// yet. If the disk lost that promise, an older leader could replace batches below the commit point.
     pub fn lasting_commit(&self) -> Option<Index> {
-        (self.marked.0 == self.promised).then_some(self.commit)
+        (self.promise.durable_epoch() == self.promised()).then_some(self.commit)
     }
 
     /// Writes an intact copy over a damaged batch.
@@ -104,32 +93,37 @@ impl Replica {
     /// The store has rewritten a damaged slot. Repairs of earlier slots may still be in progress.
     pub fn on_repaired(&mut self, now: Nanos, index: Index) {
         self.log.mended(index);
-        self.settle_durable();
-        self.tidy(now);
+        self.update_durable();
+        self.finish_step(now);
     }
 
     /// Asks all connected nodes for the first unknown batch. Any node's copy is accepted if it is certainly the same batch,
     /// even that of a removed node.
-    pub(super) fn ask_for_unknown(&mut self) {
+    pub(super) fn request_unknown_batch(&mut self) {
         let Some(index) = self.log.first_unknown() else { return };
-        self.links.clone().into_iter().for_each(|id| self.say(id, Msg::Ask { index }));
+        for id in self.peers.connected() {
+            self.send(id, Msg::Ask { index });
+        }
     }
 
     /// Used while there is no leader that would send missing data: asks the other nodes for a damaged batch, for a snapshot
     /// that covers it, or for the snapshot under this log. Also tries to read the batch again: a disk that failed for a
     /// while may have lost nothing.
-    pub(super) fn ask_for_what_is_lost(&mut self) {
-        self.ask_for_unknown();
+    pub(super) fn request_lost_data(&mut self) {
+        self.request_unknown_batch();
         let lost = self.log.first_unknown();
         if let Some(from) = lost {
             let ticket = u64::from(self.options.me.0);
             self.out.push(Effect::Store(StoreIn::Fetch { ticket, from, bytes: 1 }));
         }
-        if self.stateless || lost.is_some() {
-            let above =
-                if self.stateless { self.log.base().index.prev() } else { lost.expect("just seen").prev() };
+        if self.is_stateless() || lost.is_some() {
+            let above = if self.is_stateless() {
+                self.log.base().index.prev()
+            } else {
+                lost.expect("checked above").prev()
+            };
             let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.link).map(|peer| peer.id).collect();
-            ids.into_iter().for_each(|id| self.say(id, Msg::Need { epoch: self.promised, above }));
+            ids.into_iter().for_each(|id| self.send(id, Msg::Need { epoch: self.promised(), above }));
         }
     }
 
@@ -139,7 +133,7 @@ impl Replica {
             if self.log.is_unknown(batch.index()) && self.log.fits(batch) {
                 self.log.resolve(batch);
                 self.log.mended(batch.index());
-                self.settle_durable();
+                self.update_durable();
             }
         }
     }
@@ -147,23 +141,19 @@ impl Replica {
     /// Sends a batch to a node that lost it. Batches above a slot that is lost here are sent as well: the other node checks
     /// that it is the same batch.
     pub(super) fn on_ask(&mut self, from: NodeId, index: Index) {
-        if self.log.is_unknown(index) || index <= self.log.base().index || index > self.written {
+        if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
             return;
         }
         match self.log.batch(index) {
             Some(batch) => {
                 let batch = batch.clone();
-                self.say(from, Msg::Have { batch });
+                self.send(from, Msg::Have { batch });
             }
             None => {
                 // Read it from the disk and send it on arrival: if the cache is full, the batch would be gone before the
                 // next request.
                 let ticket = u64::from(from.0);
-                self.wanted.retain(|wanted| *wanted != (from, index));
-                if self.wanted.len() == WANTED_MAX {
-                    self.wanted.remove(0); // The node will ask again.
-                }
-                self.wanted.push((from, index));
+                self.batch_requests.push(from, index);
                 self.out.push(Effect::Store(StoreIn::Fetch { ticket, from: index, bytes: 1 }));
             }
         }
@@ -173,7 +163,7 @@ impl Replica {
     /// itself.
     pub fn on_fetched(&mut self, now: Nanos, ticket: u64, batches: &[Batch]) {
         self.recover(batches);
-        self.hand_on(batches);
+        self.answer_batch_requests(batches);
         let place = self.peers.iter().position(|peer| u64::from(peer.id.0) == ticket);
         match place {
             Some(place) => {
@@ -186,29 +176,28 @@ impl Replica {
             }
             None => batches.iter().for_each(|batch| self.log.remember(batch)),
         }
-        self.tidy(now);
+        self.finish_step(now);
     }
 
     /// Sends batches to the peers that have asked for them.
-    fn hand_on(&mut self, batches: &[Batch]) {
+    fn answer_batch_requests(&mut self, batches: &[Batch]) {
         for batch in batches {
             let index = batch.index();
-            let asked = self.wanted.extract_if(.., |(_, wanted)| *wanted == index);
-            let askers: Vec<NodeId> = asked.map(|(from, _)| from).collect();
+            let requesters = self.batch_requests.take(index);
             if self.log.chain(index) == Some(batch.chain()) && !self.log.is_unknown(index) {
-                askers.into_iter().for_each(|from| self.say(from, Msg::Have { batch: batch.clone() }));
+                requesters.into_iter().for_each(|from| self.send(from, Msg::Have { batch: batch.clone() }));
             }
         }
     }
 
     pub(super) fn on_have(&mut self, now: Nanos, from: MemberId, batch: Batch) {
-        if !self.log.is_unknown(batch.index()) || self.cutting.is_some() {
+        if !self.log.is_unknown(batch.index()) || self.disk.is_cutting() {
             return;
         }
         if self.log.fits(&batch) {
             self.repair(batch);
-            self.shed_install();
-            self.ask_for_unknown();
+            self.abandon_obsolete_install();
+            self.request_unknown_batch();
         } else if self.log.first_unknown() == Some(batch.index()) {
             let lost = batch.index();
             let copy = Some(batch).filter(|batch| !self.log.contradicts(batch));

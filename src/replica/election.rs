@@ -1,6 +1,6 @@
-//! Elections: a node first asks whether others would vote for it, then for their votes.
+//! Elections: a node first collects pre-votes, which bind no voter, and then votes.
 //!
-//! It asks when it has not heard from a leader for its patience, or at once when the leader's port refuses connections.
+//! A node starts when its election timeout (the "patience") expires, or at once when the leader's port refuses connections.
 //! Voters compare the last entries of the logs (epoch and index), never the promises. A node with unknown slots votes as
 //! if it held them, and never leads: it asks for promises only, to find out what was in its slots, or to prove that no
 //! node can have it.
@@ -10,7 +10,7 @@ use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;
 
 use crate::core::{Effect, Replica, State};
-use crate::word::{Copied, Word};
+use crate::report::{LogReport, SlotReport};
 use crate::{LastEntry, Msg, Vote};
 
 /// An election, as its candidate sees it.
@@ -30,13 +30,13 @@ pub(super) struct Ballot {
 pub(super) struct Answer {
     pub from: MemberId,
     granted: bool,
-    /// What a voter that has promised this epoch says of its log, and of the first unknown slot of this one.
-    pub word: Option<Word>,
-    pub slot: Option<Copied>,
+    /// The voter's reports on its log and on the candidate's first unknown slot, made after it promised this epoch.
+    pub report: Option<LogReport>,
+    pub slot: Option<SlotReport>,
     /// The batch that it holds there, if this log cannot tell whether that is the lost one.
     pub copy: Option<Batch>,
-    /// It has promised this epoch, and cannot provide the state under this log.
-    pub helpless: bool,
+    /// The voter has promised this epoch, and cannot provide the state under this log.
+    pub lacks_state: bool,
 }
 
 impl Ballot {
@@ -49,10 +49,10 @@ impl Ballot {
             self.answers.push(Answer {
                 from,
                 granted: false,
-                word: None,
+                report: None,
                 slot: None,
                 copy: None,
-                helpless: false,
+                lacks_state: false,
             });
             self.answers.len() - 1
         });
@@ -72,81 +72,82 @@ impl Ballot {
 }
 
 impl Replica {
-    pub(super) fn last_entry(&self) -> LastEntry {
-        let mut last_entry = self.log.last_entry(self.promised);
-        let early = planted::is(Bug::HistoryBeforeData) && self.verified.0 > 0;
+    /// The last entry that this node claims in elections.
+    pub fn last_entry(&self) -> LastEntry {
+        let mut last_entry = self.log.last_entry(self.promised());
+        let early = planted::is(Bug::HistoryBeforeData) && self.following.verified().0 > 0;
         if early || planted::is(Bug::VoteByPromise) {
-            last_entry.history = self.promised;
+            last_entry.history = self.promised();
         }
         last_entry
     }
 
     /// Whether a candidate's log is at least as good as this node's.
-    fn is_enough(&self, last_entry: LastEntry) -> bool {
+    fn is_up_to_date(&self, last_entry: LastEntry) -> bool {
         let mine = self.last_entry();
         last_entry >= mine || planted::is(Bug::VoteForShorter) && last_entry.history == mine.history
     }
 
     /// Whether this node has its whole log, and the state under it.
     fn may_lead(&self) -> bool {
-        self.log.first_unknown().is_none() && !self.stateless
+        self.log.first_unknown().is_none() && !self.is_stateless()
     }
 
     /// Whether this node has its whole log but no state, and may lead until a node with a state has the log.
     fn may_stand_in(&self) -> bool {
-        self.log.first_unknown().is_none() && self.stands_in && !planted::is(Bug::LeadWithStateOnly)
+        self.log.first_unknown().is_none() && self.losses.stands_in() && !planted::is(Bug::LeadWithStateOnly)
     }
 
     /// After a loss of data: a leader or candidate becomes a follower, since its log is no longer whole. An election to
     /// find out about an unknown slot also ends: answers about that slot say nothing of an earlier one.
-    pub(super) fn stand_back(&mut self, now: Nanos) {
+    pub(super) fn step_down(&mut self, now: Nanos) {
         if matches!(self.state, State::Leader(_) | State::Candidate(_)) {
             self.follow(now, None);
         }
     }
 
-    /// No leader was heard from for too long: looks for one, and may campaign.
-    pub(super) fn lose_patience(&mut self, now: Nanos) {
-        self.be_patient(now);
-        self.judge_words(now);
+    /// The election timer has expired: starts a pre-vote, if this node may campaign.
+    pub(super) fn on_election_timeout(&mut self, now: Nanos) {
+        self.reset_election_timer(now);
+        self.check_impasse(now);
         if let Some(until) = self.bound_until(now) {
-            self.patience = until; // Wait until the last leader's lease is certainly over, even if that leader is gone.
+            self.timer.expire_at(until); // Wait until the last leader's lease is certainly over, even if that leader is gone.
             return;
         }
-        if !self.may_stand() || self.cutting.is_some() || self.loading() {
+        if !self.may_campaign() || self.disk.is_cutting() || self.loading() {
             return; // Nodes that may not vote, or are about to get another log or state, do not campaign.
         }
-        if self.starting && self.log.first_unknown().is_some() {
+        if self.is_starting() && self.log.first_unknown().is_some() {
             return; // The snapshot that is being loaded may cover the lost batch.
         }
-        if self.binding.is_some() {
+        if self.promise.is_pending() {
             return; // The last promise is not durable yet; a higher one would only take longer.
         }
         self.follow(now, None);
-        self.ask_for_what_is_lost();
-        let mut ballot = Ballot::new(Epoch(self.promised.0 + 1));
-        ballot.grant(self.voice());
+        self.request_lost_data();
+        let mut ballot = Ballot::new(Epoch(self.promised().0 + 1));
+        ballot.grant(self.member_id());
         let alone = self.config().majority() == 1;
-        self.state = State::Asking(ballot);
+        self.state = State::PreCandidate(ballot);
         if alone {
-            return self.stand(now, false);
+            return self.campaign(now, false);
         }
-        self.ask_all();
+        self.request_votes();
     }
 
-    fn ask_all(&mut self) {
+    fn request_votes(&mut self) {
         let ids: Vec<NodeId> = self.peers.iter().map(|peer| peer.id).collect();
-        ids.into_iter().for_each(|id| self.ask(id));
+        ids.into_iter().for_each(|id| self.request_vote(id));
     }
 
-    /// Sends the current question to one peer.
-    fn ask(&mut self, to: NodeId) {
+    /// Sends the pending request for a pre-vote or vote to one peer.
+    pub(super) fn request_vote(&mut self, to: NodeId) {
         let last_entry = self.last_entry();
         if !self.config().voters().any(|member| member.id == to) {
             return;
         }
-        let question = match &self.state {
-            State::Asking(Ballot { epoch, .. }) => Msg::PreVote { epoch: *epoch, last_entry },
+        let request = match &self.state {
+            State::PreCandidate(Ballot { epoch, .. }) => Msg::PreVote { epoch: *epoch, last_entry },
             State::Candidate(Ballot { epoch, resolve, transfer, .. }) => {
                 let lost = self.log.first_unknown();
                 Msg::Vote(Vote { epoch: *epoch, last_entry, resolve: *resolve, transfer: *transfer, lost })
@@ -154,82 +155,77 @@ impl Replica {
             _ => return,
         };
         self.show_membership(to);
-        self.say(to, question);
-    }
-
-    /// After a reconnect: the question may have been lost with the old connection.
-    pub(super) fn repeat_to(&mut self, _now: Nanos, to: NodeId) {
-        self.ask(to);
+        self.send(to, request);
     }
 
     pub(super) fn on_pre_vote(&mut self, now: Nanos, from: NodeId, epoch: Epoch, last_entry: LastEntry) {
         let mine = (self.last_entry(), self.options.me);
         let theirs = (last_entry, from);
-        let standing = matches!(self.state, State::Asking(_) | State::Candidate(_));
+        let is_campaigning = matches!(self.state, State::PreCandidate(_) | State::Candidate(_));
         // If two nodes ask at once, the one with the lower last entry yields, so that they do not split the votes. A node
         // that cannot lead yields to any other.
         let fit = self.may_lead() || self.may_stand_in();
-        let yields = !standing || theirs > mine || !fit;
+        let yields = !is_campaigning || theirs > mine || !fit;
         let granted = self.may_vote()
-            && epoch > self.promised
-            && self.is_enough(last_entry)
-            && !self.leader_lives(now)
+            && epoch > self.promised()
+            && self.is_up_to_date(last_entry)
+            && !self.is_leader_alive(now)
             && self.bound_until(now).is_none()
             && yields;
-        if granted && matches!(self.state, State::Asking(_)) {
+        if granted && matches!(self.state, State::PreCandidate(_)) {
             self.follow(now, None);
         }
-        if epoch <= self.promised {
+        if epoch <= self.promised() {
             // The candidate is behind: unless it learns the newer epoch, it would ask for ever.
-            let msg = self.word(false, None);
-            return self.say(from, msg);
+            let msg = self.vote_response(false, None);
+            return self.send(from, msg);
         }
-        self.say(from, Msg::PreVoted { epoch, granted });
-        if !granted && theirs < mine && standing {
+        self.send(from, Msg::PreVoted { epoch, granted });
+        if !granted && theirs < mine && is_campaigning {
             // The other node no longer follows a leader. When this node asked it, it may still have done so.
-            self.ask(from);
+            self.request_vote(from);
         }
     }
 
     pub(super) fn on_pre_voted(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool) {
-        let State::Asking(ballot) = &mut self.state else { return };
+        let State::PreCandidate(ballot) = &mut self.state else { return };
         if granted && epoch == ballot.epoch && ballot.grant(from) && self.has_majority() && !self.loading() {
-            self.stand(now, false);
+            self.campaign(now, false);
         }
     }
 
     fn has_majority(&self) -> bool {
-        let (State::Asking(ballot) | State::Candidate(ballot)) = &self.state else { return false };
+        let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else { return false };
         let config = self.config();
         let yes = config.voters().filter(|member| ballot.has(member, |answer| answer.granted));
         yes.count() >= config.majority()
     }
 
     /// Campaigns for the next epoch. The own vote counts when it is durable; the requests are sent then, too.
-    fn stand(&mut self, now: Nanos, transfer: bool) {
-        let epoch = Epoch(self.promised.0 + 1);
+    fn campaign(&mut self, now: Nanos, transfer: bool) {
+        let epoch = Epoch(self.promised().0 + 1);
         self.raise(now, epoch);
         let resolve = !self.may_lead() && !self.may_stand_in();
         if !resolve {
-            self.vote = Some(self.voice());
+            self.promise.vote_for(now, self.member_id());
         }
         self.counts.elections += 1;
         self.state = State::Candidate(Ballot { resolve, transfer, ..Ballot::new(epoch) });
-        self.ask_all();
+        self.request_votes();
         if let Some(lost) = self.log.first_unknown() {
             self.judge_unknown(now, lost); // If there is no other voter, no answer will come.
         }
-        if self.stateless {
+        if self.is_stateless() {
             self.judge_lost_state();
         }
     }
 
     /// This node's promise, and its vote if it gave one, are durable.
     pub(super) fn count_own_vote(&mut self, now: Nanos) {
-        let me = self.voice();
+        let me = self.member_id();
         if let State::Candidate(ballot) = &mut self.state
-            && self.vote == Some(me)
-            && ballot.epoch == self.promised
+            && self.promise.vote() == Some(me)
+            && ballot.epoch == self.promise.epoch()
             && ballot.grant(me)
         {
             self.win_if_elected(now);
@@ -237,7 +233,7 @@ impl Replica {
     }
 
     fn win_if_elected(&mut self, now: Nanos) {
-        let me = self.voice();
+        let me = self.member_id();
         let own = |ballot: &Ballot| ballot.answers.iter().any(|answer| answer.from == me && answer.granted);
         // If this node campaigned without a state, it may have learnt since that a voter has one.
         let fit = self.may_lead() || self.may_stand_in();
@@ -249,55 +245,61 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_vote(&mut self, now: Nanos, from: MemberId, asked: Vote) {
-        let Vote { epoch, last_entry, resolve, transfer, lost } = asked;
+    pub(super) fn on_vote(&mut self, now: Nanos, from: MemberId, request: Vote) {
+        let Vote { epoch, last_entry, resolve, transfer, lost } = request;
         if !self.may_vote() && !planted::is(Bug::VoteAfterWipe) {
             return; // An earlier incarnation of this node may have voted already.
         }
         let bound = self.bound_until(now).is_some() && !transfer;
-        if epoch > self.promised {
-            if bound || self.leader_lives(now) && !transfer {
+        if epoch > self.promised() {
+            if bound || self.is_leader_alive(now) && !transfer {
                 return; // A leader that is alive is not deposed by a node that cannot hear it.
             }
             self.raise(now, epoch);
         }
-        let free = self.vote.is_none() || self.vote == Some(from) || planted::is(Bug::VoteTwice);
+        let free = self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
         let leaderless = matches!(self.state, State::Follower { leader: None });
         // The lease may bind this node even in this epoch, if another message of the epoch came first.
         let may_vote = free && leaderless && !bound;
-        let granted = epoch == self.promised && !resolve && may_vote && self.is_enough(last_entry);
-        if granted && self.vote.is_none() {
-            self.vote = Some(from);
-            self.marks_dirty = true;
-            self.binding = self.binding.or(Some(now));
-            self.be_patient(now);
+        let granted = epoch == self.promised() && !resolve && may_vote && self.is_up_to_date(last_entry);
+        if granted && self.promise.vote_for(now, from) {
+            self.superblock.set_dirty();
+            self.reset_election_timer(now);
         }
-        let msg = self.word(granted, lost);
-        self.say(from.id, msg);
+        let msg = self.vote_response(granted, lost);
+        self.send(from.id, msg);
     }
 
-    /// Tells what this node has promised, and the state of its log.
-    fn word(&self, granted: bool, lost: Option<Index>) -> Msg {
-        let asked = lost.map(|lost| (lost, self.log.copied(lost)));
-        Msg::Voted { epoch: self.promised, granted, word: Word { asked, ..self.own_word() } }
+    /// Reports this node's promised epoch and the state of its log.
+    fn vote_response(&self, granted: bool, lost: Option<Index>) -> Msg {
+        let slot = lost.map(|lost| (lost, self.log.copied(lost)));
+        Msg::Voted { epoch: self.promised(), granted, report: LogReport { slot, ..self.own_report() } }
     }
 
-    pub(super) fn on_voted(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool, word: Word) {
-        if epoch > self.promised {
+    pub(super) fn on_voted(
+        &mut self,
+        now: Nanos,
+        from: MemberId,
+        epoch: Epoch,
+        granted: bool,
+        report: LogReport,
+    ) {
+        if epoch > self.promised() {
             self.raise(now, epoch);
             return;
         }
         let voter = self.config().is_voter(from);
         let lost = self.log.first_unknown();
         // The other node's log does not reach the start of this one, so it cannot rebuild that state either.
-        let helpless = self.stateless && (word.stateless || word.last_entry.last < self.log.base().index);
+        let lacks_state =
+            self.is_stateless() && (report.stateless || report.last_entry.last < self.log.base().index);
         let State::Candidate(ballot) = &self.state else { return };
         if epoch != ballot.epoch || !voter {
             return;
         }
-        self.keep_word(now, from, word);
+        self.record_report(now, from, report);
         let State::Candidate(ballot) = &mut self.state else { return };
-        if helpless && ballot.resolve && !std::mem::replace(&mut ballot.of(from).helpless, true) {
+        if lacks_state && ballot.resolve && !std::mem::replace(&mut ballot.of(from).lacks_state, true) {
             self.judge_lost_state();
         }
         let State::Candidate(ballot) = &mut self.state else { return };
@@ -310,16 +312,17 @@ impl Replica {
                 // A later slot than before; a loss in front of it would have ended the election. Voters that lacked the
                 // earlier slot lack this one, too.
                 ballot.about = Some(lost);
-                let later = ballot.answers.iter_mut().filter(|answer| answer.slot != Some(Copied::Absent));
+                let later =
+                    ballot.answers.iter_mut().filter(|answer| answer.slot != Some(SlotReport::Absent));
                 later.for_each(|answer| (answer.slot, answer.copy) = (None, None));
             }
-            let Some(copied) = word.of(lost) else { return };
+            let Some(copied) = report.of(lost) else { return };
             let answer = ballot.of(from);
-            if answer.slot != Some(Copied::Absent) {
+            if answer.slot != Some(SlotReport::Absent) {
                 answer.slot = Some(copied);
             }
-            if copied == Copied::Held {
-                return self.say(from.id, Msg::Ask { index: lost });
+            if copied == SlotReport::Held {
+                return self.send(from.id, Msg::Ask { index: lost });
             }
             self.judge_unknown(now, lost);
         }
@@ -328,14 +331,14 @@ impl Replica {
     /// The old leader asks this node to take over.
     pub(super) fn on_take_over(&mut self, now: Nanos, from: NodeId, epoch: Epoch) {
         let follows = matches!(self.state, State::Follower { leader } if leader == Some(from));
-        let fit = self.may_stand() && self.may_lead() && !self.starting;
-        if epoch == self.promised && follows && fit && self.cutting.is_none() && !self.loading() {
-            self.stand(now, true);
+        let fit = self.may_campaign() && self.may_lead() && !self.is_starting();
+        if epoch == self.promised() && follows && fit && !self.disk.is_cutting() && !self.loading() {
+            self.campaign(now, true);
         }
     }
 
     pub(super) fn lead(&mut self, now: Nanos) {
-        self.begin_reign(now);
-        self.out.push(Effect::Leading { epoch: self.promised });
+        self.become_leader(now);
+        self.out.push(Effect::Leading { epoch: self.promised() });
     }
 }

@@ -11,38 +11,38 @@ use crate::msg::{Append, LogPoint};
 
 impl Replica {
     /// Follows the leader of `epoch`, unless this node has promised a later one. Returns false if it must not follow.
-    pub(super) fn heed(&mut self, now: Nanos, from: NodeId, epoch: Epoch) -> bool {
-        if epoch < self.promised {
+    pub(super) fn accept_leader(&mut self, now: Nanos, from: NodeId, epoch: Epoch) -> bool {
+        if epoch < self.promised() {
             // Answer a leader whose epoch is over: it steps down because of the higher epoch in the answer.
-            let epoch = self.promised;
+            let epoch = self.promised();
             let msg = Msg::Mismatch { epoch, probe: 0, hint: Index(0), hint_epoch: Epoch(0) };
-            self.say(from, msg);
+            self.send(from, msg);
             return false;
         }
-        if epoch > self.promised {
+        if epoch > self.promised() {
             self.raise(now, epoch);
-        } else if self.hinted == Some(from) {
+        } else if self.following.gone() == Some(from) {
             return false; // A late message from a leader whose process has ended.
         }
-        if let Some(other) = self.heeded.filter(|&other| other != from) {
-            self.meet_usurper(from, Some(other));
+        if let Some(other) = self.following.leader_other_than(from) {
+            self.halt_on_two_leaders(from, Some(other));
             return false;
         }
-        self.heeded = Some(from);
+        self.following.set_leader(from);
         self.follow(now, Some(from));
-        self.hear_leader(now);
+        self.on_leader_contact(now);
         true
     }
 
     /// Two nodes lead the same epoch: a voter has forgotten its promise. Following one of them would cut what the other
     /// had committed.
-    fn meet_usurper(&mut self, from: NodeId, other: Option<NodeId>) {
+    fn halt_on_two_leaders(&mut self, from: NodeId, other: Option<NodeId>) {
         let other = other.map_or("another node".to_owned(), |id| format!("node {id}"));
         self.out.push(Effect::Halt(format!(
-            "{other} and node {from} both lead epoch {}: a data directory was put back to an old copy, and voted again. \
-             Stop the members, find the one whose disk was put back (`quorate log inspect` shows the promises), and \
+            "{other} and node {from} both lead epoch {}: a data directory was restored from an old copy, and voted again. \
+             Stop the members, find the one whose disk was restored (`quorate log inspect` shows the promises), and \
              replace it by a new directory; nothing was cut here",
-            self.promised
+            self.promised()
         )));
     }
 
@@ -50,42 +50,41 @@ impl Replica {
     /// leader loses its own batches.
     fn cut_for(&mut self, leader: NodeId, index: Index) {
         let last = self.log.epoch(self.log.last());
-        if last == Some(self.promised) {
-            return self.meet_usurper(leader, self.heeded.filter(|&other| other != leader));
+        if last == Some(self.promised()) {
+            return self.halt_on_two_leaders(leader, self.following.leader_other_than(leader));
         }
         self.cut(index.prev());
     }
 
     pub(super) fn on_append(&mut self, now: Nanos, from: NodeId, append: Append) {
         let Append { epoch, probe, commit, prev, recycle, kept, answer, batches } = append;
-        if !self.heed(now, from, epoch) {
+        if !self.accept_leader(now, from, epoch) {
             return;
         }
-        self.decided = self.decided.max(commit);
+        self.following.on_leader_commit(commit);
         // Also if an install has stalled: its snapshot may be gone by now.
-        if self.stateless && !self.installing(now) {
+        if self.is_stateless() && !self.installing(now) {
             // A snapshot below the log's base would leave a gap.
-            self.say(from, Msg::Need { epoch, above: self.log.base().index.prev() });
+            self.send(from, Msg::Need { epoch, above: self.log.base().index.prev() });
         }
-        if self.cutting.is_some() || self.installing(now) {
-            // When that is over, `point_out` tells the leader where to continue.
-            self.go_on_fetching();
+        if self.disk.is_cutting() || self.installing(now) {
+            // When that is over, `report_log_end` tells the leader where to continue.
+            self.keep_fetch_alive();
             let binds = self.binds();
-            return self.say(from, Msg::Alive { epoch, probe, binds });
+            return self.send(from, Msg::Alive { epoch, probe, binds });
         }
-        self.probe = self.probe.max(probe);
-        self.recycle = self.recycle.max(recycle);
-        self.kept = kept;
+        self.following.on_probe(probe);
+        self.retention.on_leader_report(recycle, kept);
         if let Err(hint) = self.agrees(prev) {
             let hint_epoch = self.log.epoch(hint).unwrap_or_default();
-            return self.say(from, Msg::Mismatch { epoch, probe, hint, hint_epoch });
+            return self.send(from, Msg::Mismatch { epoch, probe, hint, hint_epoch });
         }
         // What a snapshot covers is committed, so the leader has it, too. (The message about an install may have been
         // lost.)
-        self.verified = self.verified.max(prev.index).max(self.log.base().index);
+        self.following.verify(prev.index.max(self.log.base().index));
         for batch in batches {
             let makes_room = batch.has(flag::OPEN) || batch.has(flag::SNAPSHOT);
-            if self.full && !makes_room && batch.index() > self.log.last() {
+            if self.space.is_full() && !makes_room && batch.index() > self.log.last() {
                 let decided = batch.index() <= commit;
                 if !self.waits_too_long(now, from, decided) {
                     break; // The leader will send it again. Until a snapshot has freed space, the rest of the log must suffice.
@@ -96,7 +95,8 @@ impl Replica {
             }
         }
         // Beyond `verified`, the leader's commit point says nothing about this log.
-        let sure = if planted::is(Bug::CommitUnmatched) { self.log.last() } else { self.verified };
+        let sure =
+            if planted::is(Bug::CommitUnmatched) { self.log.last() } else { self.following.verified() };
         self.raise_commit(commit.min(sure));
         if answer {
             self.answer_append();
@@ -111,13 +111,12 @@ impl Replica {
     /// replaces the whole log. If no node has one, and none can be made without this node's acknowledgement, the batch
     /// is taken as well (seed 5706).
     fn waits_too_long(&mut self, now: Nanos, leader: NodeId, decided: bool) -> bool {
-        let (since, asked) = *self.refusing.get_or_insert((now, now));
+        let waited = self.space.refuse_batch(now);
         let patience = self.options.timing.patience.0;
-        if decided && now.since(asked) > Nanos(4 * patience) {
-            self.refusing = Some((since, now));
-            self.say(leader, Msg::Need { epoch: self.promised, above: self.commit });
+        if decided && self.space.should_request_snapshot(now, Nanos(4 * patience)) {
+            self.send(leader, Msg::Need { epoch: self.promised(), above: self.commit });
         }
-        now.since(since) > Nanos(if decided { 12 } else { 2 } * patience)
+        waited > Nanos(if decided { 12 } else { 2 } * patience)
     }
 
     /// Whether this log equals the leader's up to `prev`; if not, the index where the leader should look next.
@@ -135,7 +134,7 @@ impl Replica {
         if self.log.chain(prev.index) == Some(prev.chain) || planted::is(Bug::SkipPrevCheck) {
             return Ok(());
         }
-        assert!(prev.index > self.commit, "a leader contradicts what is committed here at {}", prev.index);
+        assert!(prev.index > self.commit, "the leader contradicts the committed batch {}", prev.index);
         let hint = self.log.last_at_most(prev.index.prev(), prev.epoch);
         Err(hint.max(self.commit))
     }
@@ -144,7 +143,7 @@ impl Replica {
     fn take_batch(&mut self, leader: NodeId, batch: Batch) -> bool {
         let index = batch.index();
         if index <= self.log.base().index {
-            self.verified = self.verified.max(index);
+            self.following.verify(index);
             return true;
         }
         if index > self.log.last().next() || batch.head().cluster != self.options.cluster {
@@ -158,12 +157,12 @@ impl Replica {
             // The leader's batch replaces the lost one: they are the same, or the lost one was never committed. A cut
             // would deny a batch that this node may have acknowledged, until it is written again.
             self.repair(batch);
-            self.verified = self.verified.max(index);
+            self.following.verify(index);
             return true;
         }
         match self.log.chain(index) {
             Some(chain) if chain == batch.chain() => {
-                self.verified = self.verified.max(index);
+                self.following.verify(index);
                 true
             }
             Some(_) => {
@@ -171,7 +170,7 @@ impl Replica {
                 false
             }
             None if self.log.chain(index.prev()) == Some(batch.head().prev) => {
-                self.verified = self.verified.max(index);
+                self.following.verify(index);
                 self.append(batch);
                 true
             }
@@ -183,27 +182,31 @@ impl Replica {
     pub(super) fn answer_append(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         // A slot that was lost since must be sent again, though both logs were equal there.
-        let sound = self.log.first_unknown().map_or(self.verified, |lost| lost.prev().min(self.verified));
-        let (epoch, probe, received) = (self.promised, self.probe, sound);
-        let durable = if planted::is(Bug::AckReceived) { received } else { self.durable.min(received) };
+        let verified = self.following.verified();
+        let received = self.log.first_unknown().map_or(verified, |lost| lost.prev().min(verified));
+        let (epoch, probe) = (self.promised(), self.following.probe());
+        let durable = if planted::is(Bug::AckReceived) { received } else { self.durable().min(received) };
         let snapshot = self.saved();
         let binds = self.binds();
-        let capacity = self.capacity;
-        self.say(leader, Msg::Appended { epoch, probe, received, durable, snapshot, binds, capacity });
+        let capacity = self.space.capacity();
+        self.send(leader, Msg::Appended { epoch, probe, received, durable, snapshot, binds, capacity });
     }
 
     /// More of the log is durable: a follower acknowledges it.
-    pub(super) fn tell_durable(&mut self) {
-        if !self.is_leader() && self.verified.0 > 0 {
+    pub(super) fn acknowledge_durable(&mut self) {
+        if !self.is_leader() && self.following.verified().0 > 0 {
             self.answer_append();
         }
     }
 
     /// Tells the leader where this log ends, after a cut or an install.
-    pub(super) fn point_out(&mut self) {
+    pub(super) fn report_log_end(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         let hint = self.log.first_unknown().map_or(self.log.last(), Index::prev);
         let hint_epoch = self.log.epoch(hint).unwrap_or_default();
-        self.say(leader, Msg::Mismatch { epoch: self.promised, probe: self.probe, hint, hint_epoch });
+        self.send(
+            leader,
+            Msg::Mismatch { epoch: self.promised(), probe: self.following.probe(), hint, hint_epoch },
+        );
     }
 }

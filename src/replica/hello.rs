@@ -101,11 +101,11 @@ impl Hello {
         }
         let length = usize::from(u16::from_le_bytes([bytes[8], bytes[9]]));
         if !(HELLO..=HELLO_MAX).contains(&length) {
-            return Err("a hello of impossible length");
+            return Err("a hello has an invalid length");
         }
         let Some((all, rest)) = input.split_at_checked(length) else { return Ok(None) };
         if sum::crc32c(&all[16..]) != u32::from_le_bytes(bytes[12..16].try_into().unwrap()) {
-            return Err("a hello that fails its checksum");
+            return Err("a hello fails its checksum");
         }
         *input = rest;
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());

@@ -3,124 +3,164 @@
 //! because of it. Several losses together can be permanent, and then an operator must know. The node keeps trying: a disk
 //! that comes back may have the lost data.
 
-use quorate_base::{Member, MemberId, Nanos};
+use quorate_base::{Index, Member, MemberId, Nanos};
 
 use crate::core::{Effect, Replica, State};
-use crate::word::Word;
+use crate::report::LogReport;
 
 /// The reason why no voter can lead.
 #[derive(Clone, Debug)]
-pub(super) struct Impasse {
+struct Impasse {
     why: String,
     /// Since when the reason is the same. Most are over in a moment, when the first repair is done.
     since: Nanos,
-    told: bool,
+    reported: bool,
+}
+
+/// Losses of data that no voter has been able to repair. Most end quickly, so a loss is reported only after it has lasted.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Losses {
+    impasse: Option<Impasse>,
+    /// A batch of which no voter has an intact copy, and since when that is known.
+    batch: Option<(Index, Nanos)>,
+    stands_in: bool,
+}
+
+impl Losses {
+    /// Whether this node may lead without a state, because no voter is fit. It leads until a node with a state has the log.
+    pub fn stands_in(&self) -> bool {
+        self.stands_in
+    }
+
+    /// A leader ends the impasse.
+    pub fn on_leader(&mut self, is_this_node: bool) {
+        self.impasse = None;
+        self.stands_in &= is_this_node;
+    }
+
+    /// Records that no voter has the batch `lost`. Returns whether that has been so for `span`.
+    pub fn has_lasted(&mut self, now: Nanos, lost: Index, span: Nanos) -> bool {
+        let (index, since) = *self.batch.get_or_insert((lost, now));
+        if index != lost {
+            self.batch = Some((lost, now));
+        }
+        index == lost && now.since(since) >= span
+    }
 }
 
 impl Replica {
     /// Why no voter can lead, once that has lasted for a while.
     pub fn impasse(&self) -> Option<&str> {
-        self.impasse.as_ref().filter(|impasse| impasse.told).map(|impasse| &impasse.why[..])
+        self.losses.impasse.as_ref().filter(|impasse| impasse.reported).map(|impasse| &impasse.why[..])
     }
 
-    /// What this node says of its own log.
-    pub(super) fn own_word(&self) -> Word {
-        let (unsure, torn) = (self.log.first_unknown(), self.log.is_first_torn());
-        Word { last_entry: self.last_entry(), unsure, torn, stateless: self.stateless, asked: None }
+    /// The report on this node's own log.
+    pub(super) fn own_report(&self) -> LogReport {
+        let (first_unknown, torn) = (self.log.first_unknown(), self.log.is_first_torn());
+        LogReport {
+            last_entry: self.last_entry(),
+            first_unknown,
+            torn,
+            stateless: self.is_stateless(),
+            slot: None,
+        }
     }
 
     /// Records a voter's answer; the last one counts.
-    pub(super) fn keep_word(&mut self, now: Nanos, from: MemberId, word: Word) {
+    pub(super) fn record_report(&mut self, now: Nanos, from: MemberId, report: LogReport) {
         let State::Candidate(ballot) = &mut self.state else { return };
-        ballot.of(from).word = Some(word);
-        if self.config().voters().all(|member| self.word_of(member).is_some()) {
-            self.judge_words(now);
+        ballot.of(from).report = Some(report);
+        if self.config().voters().all(|member| self.report_of(member).is_some()) {
+            self.check_impasse(now);
         }
     }
 
-    fn word_of(&self, member: &Member) -> Option<Word> {
+    fn report_of(&self, member: &Member) -> Option<LogReport> {
         let State::Candidate(ballot) = &self.state else { return None };
         if member.id == self.options.me {
-            return Some(self.own_word()).filter(|_| member.is(self.incarnation));
+            return Some(self.own_report()).filter(|_| member.is(self.incarnation()));
         }
         let its =
             ballot.answers.iter().filter(|one| one.from.id == member.id && member.is(one.from.incarnation));
-        its.filter_map(|answer| answer.word).next()
+        its.filter_map(|answer| answer.report).next()
     }
 
     /// Once a majority has answered, checks whether any of these voters could be elected by them.
-    pub(super) fn judge_words(&mut self, now: Nanos) {
+    pub(super) fn check_impasse(&mut self, now: Nanos) {
         if !matches!(self.state, State::Candidate(_)) {
             return;
         }
-        let words: Vec<_> = self.config().voters().map(|member| (member.id, self.word_of(member))).collect();
-        let spoken = || words.iter().filter_map(|(_, word)| word.as_ref());
+        let reports: Vec<_> =
+            self.config().voters().map(|member| (member.id, self.report_of(member))).collect();
+        let received = || reports.iter().filter_map(|(_, report)| report.as_ref());
         let majority = self.config().majority();
-        if spoken().count() < majority {
+        if received().count() < majority {
             return; // Too few voters for any election: a different problem.
         }
-        let wins = |word: &Word| {
-            word.is_sound() && spoken().filter(|w| w.last_entry <= word.last_entry).count() >= majority
+        let wins = |report: &LogReport| {
+            report.is_sound() && received().filter(|w| w.last_entry <= report.last_entry).count() >= majority
         };
-        if spoken().any(wins) {
-            (self.impasse, self.stands_in) = (None, false);
+        if received().any(wins) {
+            (self.losses.impasse, self.losses.stands_in) = (None, false);
             return;
         }
         // Seed 5100002789: the log of the one node that had its state ended before the logs of two nodes that had lost
         // theirs.
         let base = self.log.base().index;
-        self.stands_in =
-            self.stateless && spoken().any(|word| word.is_sound() && word.last_entry.last >= base);
-        let each: Vec<String> = words
+        self.losses.stands_in = self.is_stateless()
+            && received().any(|report| report.is_sound() && report.last_entry.last >= base);
+        let each: Vec<String> = reports
             .iter()
-            .map(|(id, word)| match word {
+            .map(|(id, report)| match report {
                 None => format!("node {id} does not answer"),
-                Some(Word { unsure: Some(lost), stateless: true, .. }) => {
+                Some(LogReport { first_unknown: Some(lost), stateless: true, .. }) => {
                     format!("node {id} has lost batch {lost} and the snapshot under its log")
                 }
-                Some(Word { unsure: Some(lost), .. }) => format!("node {id} has lost batch {lost}"),
-                Some(Word { stateless: true, .. }) => {
+                Some(LogReport { first_unknown: Some(lost), .. }) => {
+                    format!("node {id} has lost batch {lost}")
+                }
+                Some(LogReport { stateless: true, .. }) => {
                     format!("node {id} has lost the snapshot under its log")
                 }
-                Some(Word { last_entry, .. }) => {
+                Some(LogReport { last_entry, .. }) => {
                     let (last, epoch) = (last_entry.last, last_entry.history);
                     format!(
-                        "the log of node {id} ends at batch {last} of epoch {epoch}, behind what others have"
+                        "the log of node {id} ends at batch {last} of epoch {epoch}, behind the other logs"
                     )
                 }
             })
             .collect();
         let why = format!(
-            "nobody can lead: {}. Bring back a member or a disk that has what is lost (a voter with a whole log leads \
+            "no voter can lead: {}. Bring back a member or a disk that has the lost data (a voter with an intact log leads \
              at once), or restore a backup",
             each.join("; ")
         );
-        self.meet_impasse(now, why);
+        self.report_impasse(now, why);
     }
 
     /// Reports the reason once, after it has lasted for twice the patience: by then the nodes have exchanged what they
     /// can.
-    fn meet_impasse(&mut self, now: Nanos, why: String) {
+    fn report_impasse(&mut self, now: Nanos, why: String) {
         let settled = Nanos(2 * self.options.timing.patience.0);
-        match &mut self.impasse {
+        match &mut self.losses.impasse {
             Some(impasse) if impasse.why == why => {
-                if !impasse.told && now.since(impasse.since) >= settled && !self.pass_over_lost(now) {
-                    self.impasse.iter_mut().for_each(|impasse| impasse.told = true);
+                if !impasse.reported && now.since(impasse.since) >= settled && !self.rebase_over_lost(now) {
+                    self.losses.impasse.iter_mut().for_each(|impasse| impasse.reported = true);
                     self.counts.alarms += 1;
                     self.out.push(Effect::Alarm(why));
                 }
             }
-            _ => self.impasse = Some(Impasse { why, since: now, told: false }),
+            _ => self.losses.impasse = Some(Impasse { why, since: now, reported: false }),
         }
     }
 
     /// A leader without a state only passes its log to a node with a state, which then takes over. Returns false if no
     /// such node has turned up for a long time.
-    pub(super) fn make_way(&mut self, now: Nanos) -> bool {
+    pub(super) fn transfer_to_stateful_node(&mut self, now: Nanos) -> bool {
         let last = self.log.last();
         let State::Leader(state) = &self.state else { return true };
         if now.since(state.since) > Nanos(16 * self.options.timing.patience.0) {
-            self.stands_in = false;
+            self.losses.stands_in = false;
             return false;
         }
         if state.heir.is_none()
@@ -128,7 +168,8 @@ impl Replica {
             && self.peer(heir).is_some_and(|peer| peer.matched == last)
         {
             self.out.push(Effect::Tell(format!(
-                "the snapshot under this log is damaged; node {heir} has a state, and now the log, and is asked to lead"
+                "the snapshot under this log is damaged; transferring leadership to node {heir}, which has both the state \
+                 and the log"
             )));
             let _ = self.transfer(now, heir);
         }

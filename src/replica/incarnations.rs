@@ -38,15 +38,15 @@ pub(super) struct Incarnations(BTreeMap<MemberId, Known>);
 
 impl Incarnations {
     pub fn refused(&self) -> Vec<MemberId> {
-        self.0.iter().filter(|(_, known)| known.refused).map(|(voice, _)| *voice).collect()
+        self.0.iter().filter(|(_, known)| known.refused).map(|(node, _)| *node).collect()
     }
 
-    pub fn shown(&self, voice: MemberId) -> Option<Shown> {
-        self.0.get(&voice)?.shown
+    pub fn shown(&self, node: MemberId) -> Option<Shown> {
+        self.0.get(&node)?.shown
     }
 
-    pub fn key(&self, voice: MemberId) -> Option<Fingerprint> {
-        self.0.get(&voice)?.key
+    pub fn key(&self, node: MemberId) -> Option<Fingerprint> {
+        self.0.get(&node)?.key
     }
 }
 
@@ -63,24 +63,25 @@ pub struct Standing {
 }
 
 impl Replica {
-    pub fn voice(&self) -> MemberId {
-        MemberId { id: self.options.me, incarnation: self.incarnation }
+    /// This node's id and incarnation.
+    pub fn member_id(&self) -> MemberId {
+        MemberId { id: self.options.me, incarnation: self.incarnation() }
     }
 
     /// What this node presents to others.
     pub fn standing(&self) -> Standing {
         let newest = self.options.newest;
-        Standing { boot: self.boot, promised: self.marked.0, last: self.log.last(), newest }
+        Standing { boot: self.boot(), promised: self.promise.durable_epoch(), last: self.log.last(), newest }
     }
 
     /// Records the configuration that it has shown.
-    pub(super) fn note_shown(&mut self, voice: MemberId, shown: Shown) {
-        self.known(voice).shown = Some(shown);
+    pub(super) fn note_shown(&mut self, node: MemberId, shown: Shown) {
+        self.known(node).shown = Some(shown);
     }
 
-    pub(super) fn known(&mut self, voice: MemberId) -> &mut Known {
+    pub(super) fn known(&mut self, node: MemberId) -> &mut Known {
         let all = &self.incarnations.0;
-        if all.len() >= INCARNATIONS_MAX && !all.contains_key(&voice) {
+        if all.len() >= INCARNATIONS_MAX && !all.contains_key(&node) {
             // Forget strangers first: there may be many of their disks, and they do not count. What is remembered of members
             // serves to detect a rollback, and the configurations that they showed are needed if this node's own is outdated.
             let stranger = all.keys().find(|&&other| !self.may_know(other));
@@ -90,20 +91,20 @@ impl Replica {
                 None => drop(self.incarnations.0.pop_first()),
             }
         }
-        self.incarnations.0.entry(voice).or_default()
+        self.incarnations.0.entry(node).or_default()
     }
 
     /// A node has connected. Returns an error if its messages are refused.
-    pub fn on_hello(&mut self, voice: MemberId, standing: Standing) -> Result<(), String> {
-        let known = self.known(voice);
+    pub fn on_hello(&mut self, node: MemberId, standing: Standing) -> Result<(), String> {
+        let known = self.known(node);
         let Standing { boot, promised, last, newest } = standing;
         known.newest = newest;
         known.refused = boot < known.boot || promised < known.promised || last < known.held;
         if known.refused {
             return Err(format!(
-                "node {voice} presents boot {boot}, promise {promised} and a log that ends at {last}; it was known \
-                 with boot {}, promise {} and the decided batch {}. An old copy of its data directory was put back: \
-                 format a new one and replace the member",
+                "node {node} presents boot {boot}, promise {promised} and a log that ends at {last}; earlier it had boot \
+                 {}, promise {} and the committed batch {}. Its data directory was restored from an old copy: format a new \
+                 one and replace the member",
                 known.boot, known.promised, known.held
             ));
         }
@@ -115,9 +116,9 @@ impl Replica {
     pub fn all_know(&self, level: u16) -> bool {
         let knows = |member: &Member| match member.id == self.options.me {
             true => self.options.newest >= level,
-            false => self.speaking(member).is_some_and(|peer| {
-                let voice = peer.incarnation.map(|incarnation| MemberId { id: member.id, incarnation });
-                let known = voice.and_then(|voice| self.incarnations.0.get(&voice));
+            false => self.peer_of(member).is_some_and(|peer| {
+                let node = peer.incarnation.map(|incarnation| MemberId { id: member.id, incarnation });
+                let known = node.and_then(|node| self.incarnations.0.get(&node));
                 peer.link && known.is_some_and(|known| known.newest >= level)
             }),
         };
@@ -125,51 +126,51 @@ impl Replica {
     }
 
     /// How much of the committed log this incarnation is known to hold.
-    pub fn known_to_hold(&self, voice: MemberId) -> Index {
-        self.incarnations.0.get(&voice).map_or(Index(0), |known| known.held)
+    pub fn known_to_hold(&self, node: MemberId) -> Index {
+        self.incarnations.0.get(&node).map_or(Index(0), |known| known.held)
     }
 
     /// Whether all its messages are refused.
-    pub(super) fn is_refused(&self, voice: MemberId) -> bool {
-        self.incarnations.0.get(&voice).is_some_and(|known| known.refused)
+    pub(super) fn is_refused(&self, node: MemberId) -> bool {
+        self.incarnations.0.get(&node).is_some_and(|known| known.refused)
     }
 
     /// Whether answers of this incarnation count. The progress of a peer belongs to one incarnation: it starts over when another
     /// one answers.
-    pub(super) fn counts(&mut self, voice: MemberId, msg: &Msg) -> bool {
+    pub(super) fn register_sender(&mut self, node: MemberId, msg: &Msg) -> bool {
         let since = self.log.config_of(self.commit).0;
         let mut in_force = self.log.configs().iter().rev().take_while(|(at, _)| *at >= since);
-        let named = in_force.any(|(_, config)| config.names(voice));
+        let named = in_force.any(|(_, config)| config.names(node));
         if named
-            && let Some(peer) = self.peer_mut(voice.id)
-            && peer.incarnation != Some(voice.incarnation)
+            && let Some(peer) = self.peer_mut(node.id)
+            && peer.incarnation != Some(node.incarnation)
         {
-            let (next, now) = (peer.next, peer.heard);
+            let (next, now) = (peer.next, peer.last_contact);
             peer.begin(next, now);
-            peer.incarnation = Some(voice.incarnation);
+            peer.incarnation = Some(node.incarnation);
         }
         if let Msg::Voted { epoch, .. }
         | Msg::Appended { epoch, .. }
         | Msg::Mismatch { epoch, .. }
         | Msg::Alive { epoch, .. } = *msg
         {
-            let known = self.known(voice);
+            let known = self.known(node);
             known.promised = known.promised.max(epoch); // The message is only sent once the promise is durable.
         }
         named
     }
 
     /// Records an acknowledgement, as far as it covers committed batches.
-    pub(super) fn remember_held(&mut self, voice: MemberId, durable: Index) {
+    pub(super) fn remember_held(&mut self, node: MemberId, durable: Index) {
         let decided = durable.min(self.commit);
-        let known = self.known(voice);
+        let known = self.known(node);
         known.held = known.held.max(decided);
     }
 
     /// The current incarnation of a node: this node's own, or the last one heard from another node.
-    pub(super) fn heard_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
+    pub(super) fn incarnation_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
         if id == self.options.me {
-            return Some(self.incarnation);
+            return Some(self.incarnation());
         }
         self.peer(id)?.incarnation
     }
@@ -177,24 +178,24 @@ impl Replica {
     /// How far the member's log is known to be durable in this epoch, if its current incarnation is the one that is meant.
     pub(super) fn matched(&self, member: &Member) -> Index {
         if member.id == self.options.me {
-            return if member.is(self.incarnation) { self.durable } else { Index(0) };
+            return if member.is(self.incarnation()) { self.durable() } else { Index(0) };
         }
-        self.speaking(member).map_or(Index(0), |peer| peer.matched)
+        self.peer_of(member).map_or(Index(0), |peer| peer.matched)
     }
 
     /// The peer of a member, if its current incarnation is the one that is meant.
-    pub(super) fn speaking(&self, member: &Member) -> Option<&super::peer::Peer> {
+    pub(super) fn peer_of(&self, member: &Member) -> Option<&super::peer::Peer> {
         self.peer(member.id).filter(|peer| peer.incarnation.is_some_and(|incarnation| member.is(incarnation)))
     }
 
     /// Whether this incarnation may vote: a configuration in force in its log names it. The newest one alone does not decide,
     /// since it may never be committed.
     pub(super) fn may_vote(&self) -> bool {
-        self.config().names(self.voice()) || self.role_in_force(self.voice()).is_some()
+        self.config().names(self.member_id()) || self.role_in_force(self.member_id()).is_some()
     }
 
     /// Whether this incarnation may campaign, and count its own vote.
-    pub(super) fn may_stand(&self) -> bool {
-        self.config().is_voter(self.voice()) && !matches!(self.state, State::Leader(_))
+    pub(super) fn may_campaign(&self) -> bool {
+        self.config().is_voter(self.member_id()) && !matches!(self.state, State::Leader(_))
     }
 }

@@ -9,61 +9,71 @@ impl Replica {
     /// Describes the first invariant that does not hold.
     pub fn invariants(&self) -> Result<(), String> {
         let (log, base, last) = (self.log(), self.log().base().index, self.log().last());
-        let held = |yes: bool, what: &str| if yes { Ok(()) } else { Err(what.to_owned()) };
+        let check = |yes: bool, what: &str| if yes { Ok(()) } else { Err(what.to_owned()) };
 
         // Positions: the log contains the commit point, what is durable has no gap, and the superblock is
         // behind both.
-        held(self.commit <= last, "the commit point lies beyond the log")?;
-        held(self.commit >= base, "the log stands on a snapshot that is not committed")?;
-        held(self.durable <= last, "more is durable than there is")?;
+        check(self.commit <= last, "the commit point lies beyond the log")?;
+        check(self.commit >= base, "the log's base is not committed")?;
+        check(self.durable() <= last, "the durable index lies beyond the log")?;
         let gap = log.first_missing();
-        held(gap.is_none_or(|gap| gap > self.durable), "a lost slot counts as durable")?;
+        check(gap.is_none_or(|gap| gap > self.durable()), "a lost slot counts as durable")?;
         let marks = self.marks();
-        held(marks.commit <= self.durable.max(base), "the superblock's commit point is ahead of this disk")?;
-        held(self.verified <= last, "a place beyond the log is called verified")?;
+        check(
+            marks.commit <= self.durable().max(base),
+            "the superblock's commit point is ahead of this disk",
+        )?;
+        check(self.following.verified() <= last, "the verified index lies beyond the log")?;
 
         // Promises: never behind the log, and never announced before they are on the disk.
-        held(self.marked.0 <= self.promised, "the disk has promised more than the memory")?;
+        check(self.promise.durable_epoch() <= self.promised(), "the durable promise is ahead of memory")?;
         let history = log.epoch(last).unwrap_or_default();
-        held(history <= self.promised, "the log has a batch of an epoch that was never promised")?;
-        let bound = self.marked == (self.promised, self.vote);
-        held(self.held.is_empty() || !bound, "answers wait for a promise that is durable")?;
+        check(history <= self.promised(), "the log has a batch of an epoch that was never promised")?;
+        let is_durable = self.promise.is_durable();
+        check(
+            self.promise.held_count() == 0 || !is_durable,
+            "messages are held although the promise is durable",
+        )?;
 
         // Configurations: one voter at a time.
         let whole = log.first_unknown().is_none(); // A lost slot may hide a change.
         for pair in log.configs().windows(2).filter(|_| whole) {
             let (before, after) = (&pair[0].1, &pair[1].1);
             let known = !before.members().is_empty(); // A new node starts without members.
-            held(!known || after.follows(before), "two voters changed at once")?;
+            check(!known || after.follows(before), "two voters changed at once")?;
         }
 
         match &self.state {
             State::Leader(state) => {
-                let vote = (self.promised, Some(self.voice()));
-                held(self.marked == vote, "it leads, and its disk does not say that it voted for itself")?;
-                held(
-                    log.first_unknown().is_none() && self.cutting.is_none(),
-                    "it leads without a whole log",
+                let voted = self.promise.has_durable_vote_for(self.member_id());
+                check(
+                    voted,
+                    "the leader's vote for \
+                    itself is not durable",
                 )?;
-                held(!self.stateless || self.stands_in, "it leads without a state")?;
-                held(
-                    state.start <= last && log.epoch(state.start).is_none_or(|e| e == self.promised),
-                    "no opening",
+                check(
+                    log.first_unknown().is_none() && !self.disk.is_cutting(),
+                    "the leader's log is incomplete",
+                )?;
+                check(!self.is_stateless() || self.losses.stands_in(), "the leader has no state")?;
+                check(
+                    state.start <= last && log.epoch(state.start).is_none_or(|e| e == self.promised()),
+                    "the leader's epoch has no opening batch",
                 )?;
                 let ahead = self.peers.iter().any(|peer| peer.matched > last);
-                held(!ahead, "a follower has more of this epoch than its leader")?;
-                let own = |at: &Index| *at > self.commit && log.epoch(*at) == Some(self.promised);
+                check(!ahead, "a follower has more of this epoch than its leader")?;
+                let own = |at: &Index| *at > self.commit && log.epoch(*at) == Some(self.promised());
                 let open = log.configs().iter().filter(|(at, _)| own(at)).count();
-                held(open <= 1, "a change was proposed while another was not committed")?;
+                check(open <= 1, "a change was proposed while another was not committed")?;
                 let early = state.reads.iter().any(|read| read.index() < state.start);
-                held(!early, "a read index from before the state's first commit")
+                check(!early, "a read index precedes the epoch's first commit")
             }
             State::Candidate(ballot) => {
-                let voted = self.vote == Some(self.voice());
-                held(ballot.resolve || voted, "it stands and has not voted for itself")?;
-                held(ballot.epoch == self.promised, "it stands for an epoch that it has not promised")
+                let voted = self.vote() == Some(self.member_id());
+                check(ballot.resolve || voted, "the candidate has not voted for itself")?;
+                check(ballot.epoch == self.promised(), "the candidate has not promised its own epoch")
             }
-            State::Asking(_) | State::Follower { .. } => Ok(()),
+            State::PreCandidate(_) | State::Follower { .. } => Ok(()),
         }
     }
 }

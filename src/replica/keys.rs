@@ -12,7 +12,7 @@ const LEVEL: u16 = 2;
 impl Replica {
     /// This node has proved that its data directory has this key.
     pub fn note_key(&mut self, node: MemberId, key: Fingerprint) {
-        if node == self.voice() {
+        if node == self.member_id() {
             self.key = Some(key);
         } else {
             self.known(node).key = Some(key);
@@ -56,11 +56,13 @@ impl Replica {
         let is_named = member.incarnation != Incarnation::OPEN;
         let incarnation = match member.role {
             _ if is_named => member.incarnation,
-            Role::Learner if names_learners && self.is_caught_up(member.id) => self.heard_of(member.id)?,
+            Role::Learner if names_learners && self.is_caught_up(member.id) => {
+                self.incarnation_of(member.id)?
+            }
             _ => return None,
         };
         let node = MemberId { id: member.id, incarnation };
-        let key = if node == self.voice() { self.key } else { self.incarnations.key(node) };
+        let key = if node == self.member_id() { self.key } else { self.incarnations.key(node) };
         Some((incarnation, key?))
     }
 }

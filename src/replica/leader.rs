@@ -30,7 +30,7 @@ pub(super) struct LeaderState {
     /// Number of the last probe. A read waits until a quorum has answered a probe that was sent after the read arrived.
     pub(super) probe: u64,
     /// The probe was sent with some append: a later read needs a new number.
-    pub(super) probe_left: bool,
+    pub(super) probe_sent: bool,
     pub(super) lease: Lease,
     pub reads: VecDeque<Read>,
     /// Reads that arrived before the opening batch was committed.
@@ -38,7 +38,7 @@ pub(super) struct LeaderState {
     /// Leadership is being transferred to this node; given up at that time.
     pub heir: Option<(NodeId, Nanos)>,
     /// The durable index of this node's disk, and since when the disk has been behind the log.
-    owed_since: Option<(Index, Nanos)>,
+    disk_behind_since: Option<(Index, Nanos)>,
     /// The commit point, and since when it has not advanced although the log has more.
     stuck_since: Option<(Index, Nanos)>,
 }
@@ -46,9 +46,9 @@ pub(super) struct LeaderState {
 impl LeaderState {
     /// Gives probes sent from now on a new number, if the current one has been sent.
     pub(super) fn renumber_probe(&mut self) {
-        if self.probe_left {
+        if self.probe_sent {
             self.probe += 1;
-            self.probe_left = false;
+            self.probe_sent = false;
         }
     }
 }
@@ -68,40 +68,40 @@ pub enum Refusal {
     TooMany,
     #[error("members change one voter at a time, and one must remain")]
     TwoAtOnce,
-    #[error("the log is full; wait for the snapshot that makes room, and see /status for what keeps it")]
+    #[error("the log is full; wait for the snapshot that makes room, and see /status if it is delayed")]
     Full,
     #[error("leadership is being handed over")]
     Leaving,
     #[error("no such member, or it is not ready")]
     NotReady,
-    #[error("too few of the voters that would be left answer; start them first, or remove one that is gone")]
+    #[error("too few of the remaining voters respond; start them first, or remove one that is down")]
     TooFewLeft,
 }
 
 impl Replica {
-    pub(super) fn begin_reign(&mut self, now: Nanos) {
-        assert!(self.log.first_unknown().is_none() && self.cutting.is_none());
-        assert_eq!(self.marked, (self.promised, Some(self.voice())));
-        self.counts.led = self.promised;
+    pub(super) fn become_leader(&mut self, now: Nanos) {
+        assert!(self.log.first_unknown().is_none() && !self.disk.is_cutting());
+        assert!(self.promise.has_durable_vote_for(self.member_id()));
+        self.counts.led = self.promised();
         let next = self.log.last().next();
         self.peers.iter_mut().for_each(|peer| peer.begin(next, now));
         // If a fetched state is being loaded, its file is still needed: the snapshot before it may be damaged.
         if !self.loading() {
             self.abandon_install();
         }
-        self.heeded = Some(self.options.me);
+        self.following.set_leader(self.options.me);
         self.state = State::Leader(LeaderState {
             start: next,
             tick_at: now,
             ticks: self.log.ticks(),
             since: now,
             probe: 1,
-            probe_left: false,
+            probe_sent: false,
             lease: Lease::default(),
             reads: VecDeque::new(),
             early: Vec::new(),
             heir: None,
-            owed_since: None,
+            disk_behind_since: None,
             stuck_since: None,
         });
         let batch = self.seal(Builder::default(), flag::OPEN, 0, self.cluster_time(now));
@@ -117,13 +117,13 @@ impl Replica {
     }
 
     /// Bytes in memory that wait for this node's disk.
-    pub fn owes(&self) -> usize {
-        self.log.bytes(self.durable, self.log.last())
+    pub fn unwritten_bytes(&self) -> usize {
+        self.log.bytes(self.durable(), self.log.last())
     }
 
     /// The disks of other nodes can commit without this one, but a leader must not get too far ahead of its own disk.
     pub fn outruns_disk(&self) -> bool {
-        self.owes() > self.options.owed_bytes
+        self.unwritten_bytes() > self.options.owed_bytes
     }
 
     /// The number of batches in the log that are not committed.
@@ -137,7 +137,7 @@ impl Replica {
     }
 
     pub fn may_propose(&self) -> bool {
-        matches!(&self.state, State::Leader(state) if state.heir.is_none()) && !self.stateless
+        matches!(&self.state, State::Leader(state) if state.heir.is_none()) && !self.is_stateless()
     }
 
     /// Appends a body of commands as the next batch.
@@ -149,9 +149,11 @@ impl Replica {
         }
         let batch = self.seal(body, flags, wall_ms, self.cluster_time(now));
         let index = batch.index();
-        self.snapshot_wanted &= flags & flag::SNAPSHOT == 0;
+        if flags & flag::SNAPSHOT != 0 {
+            self.snapshots.on_proposed();
+        }
         self.append(batch);
-        self.tidy(now);
+        self.finish_step(now);
         Ok(index)
     }
 
@@ -171,7 +173,7 @@ impl Replica {
         if !config.follows(self.config()) {
             return Err(Refusal::TwoAtOnce);
         }
-        if self.full {
+        if self.space.is_full() {
             return Err(Refusal::Full); // The remaining space is for the batch that makes a snapshot.
         }
         let index = self.propose(now, wall_ms, config_batch(config), flag::CONFIG)?;
@@ -182,14 +184,14 @@ impl Replica {
     /// Transfers leadership to `heir` once its log is complete. Nothing is proposed meanwhile.
     pub fn transfer(&mut self, now: Nanos, heir: NodeId) -> Result<(), Refusal> {
         let ready =
-            self.config().voters().any(|m| m.id == heir && self.speaking(m).is_some_and(Peer::may_lead));
+            self.config().voters().any(|m| m.id == heir && self.peer_of(m).is_some_and(Peer::may_lead));
         let until = now.plus(self.options.timing.patience);
         let State::Leader(state) = &mut self.state else { return Err(Refusal::NotLeader) };
         if !ready {
             return Err(Refusal::NotReady);
         }
         state.heir = Some((heir, until));
-        self.tidy(now);
+        self.finish_step(now);
         Ok(())
     }
 
@@ -204,18 +206,18 @@ impl Replica {
         durable: Index,
         snapshot: Index,
     ) {
-        if epoch > self.promised {
+        if epoch > self.promised() {
             return self.raise(now, epoch);
         }
         let State::Leader(_) = self.state else { return };
         let last = self.log.last();
-        if epoch != self.promised && !planted::is(Bug::SkipAckEpoch) {
+        if epoch != self.promised() && !planted::is(Bug::SkipAckEpoch) {
             return; // An answer of another epoch does not count.
         }
         let patience = self.options.timing.patience;
         self.remember_held(from, durable);
         let Some(peer) = self.peer_mut(from.id) else { return };
-        peer.heard = now;
+        peer.last_contact = now;
         peer.lacks = peer.lacks.saturating_sub(1);
         peer.answer(now, probe);
         peer.snapshot = snapshot; // Its current value: a replaced disk has no snapshot.
@@ -234,8 +236,8 @@ impl Replica {
             _ => peer.matched < last,
         };
         match peer.mode {
-            Mode::Probing => peer.stream_behind(received),
-            Mode::Snapshot(index) if received >= index => peer.stream_behind(received),
+            Mode::Probing => peer.stream_after(received),
+            Mode::Snapshot(index) if received >= index => peer.stream_after(received),
             _ if lacks && now.since(peer.moved_at) > patience && !planted::is(Bug::NeverResend) => {
                 peer.moved_at = now;
                 peer.probe_from(received.next());
@@ -249,10 +251,10 @@ impl Replica {
     /// The answer says nothing about its log, but the node follows: it counts for this leader's quorum and for reads.
     pub(super) fn on_alive(&mut self, now: Nanos, from: NodeId, epoch: Epoch, probe: u64) {
         if self.is_leader()
-            && epoch == self.promised
+            && epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
-            peer.heard = now;
+            peer.last_contact = now;
             peer.answer(now, probe);
         }
     }
@@ -266,15 +268,15 @@ impl Replica {
         hint: Index,
         hint_epoch: Epoch,
     ) {
-        if epoch > self.promised {
+        if epoch > self.promised() {
             return self.raise(now, epoch);
         }
-        if !self.is_leader() || epoch != self.promised || planted::is(Bug::NeverResend) {
+        if !self.is_leader() || epoch != self.promised() || planted::is(Bug::NeverResend) {
             return;
         }
         let agree = self.log.last_at_most(hint, hint_epoch);
         let Some(peer) = self.peer_mut(from) else { return };
-        peer.heard = now;
+        peer.last_contact = now;
         peer.answer(now, probe);
         peer.moved_at = now;
         peer.probe_from(agree.next());
@@ -316,7 +318,7 @@ impl Replica {
             for (from, id) in std::mem::take(&mut state.early) {
                 self.take_read(now, from, id);
             }
-            if self.log.config_at() <= self.commit && !self.config().is_voter(self.voice()) {
+            if self.log.config_at() <= self.commit && !self.config().is_voter(self.member_id()) {
                 // This node was removed, and the removal is committed: the others continue without it.
                 self.broadcast(now);
                 self.follow(now, None);
@@ -326,25 +328,25 @@ impl Replica {
 
     // Timers and sending.
 
-    pub(super) fn is_heard_by_majority(&self, now: Nanos, config: &Membership) -> bool {
+    pub(super) fn has_active_quorum(&self, now: Nanos, config: &Membership) -> bool {
         let lives = |member: &&Member| match member.id == self.options.me {
-            true => member.is(self.incarnation),
-            false => {
-                self.speaking(member).is_some_and(|peer| now.since(peer.heard) < self.options.timing.patience)
-            }
+            true => member.is(self.incarnation()),
+            false => self
+                .peer_of(member)
+                .is_some_and(|peer| now.since(peer.last_contact) < self.options.timing.patience),
         };
         config.voters().filter(lives).count() >= config.majority()
     }
 
     pub(super) fn tick_leader(&mut self, now: Nanos) {
         let timing = self.options.timing;
-        if !self.is_heard_by_majority(now, self.config()) {
+        if !self.has_active_quorum(now, self.config()) {
             return self.follow(now, None); // No majority answers: another node may lead by now.
         }
-        if self.stateless && !self.make_way(now) {
+        if self.is_stateless() && !self.transfer_to_stateful_node(now) {
             return self.follow(now, None);
         }
-        let (durable, commit, last) = (self.durable, self.commit, self.log.last());
+        let (durable, commit, last) = (self.durable(), self.commit, self.log.last());
         let fetching = self.peers.iter().any(|peer| matches!(peer.mode, Mode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
         // The followers answer but append nothing. For example, their logs are full, only a snapshot would free space, and
@@ -367,12 +369,12 @@ impl Replica {
         // A disk that makes no progress for so long is as good as failed, and so is one that keeps falling behind: another
         // node should lead.
         let lags = self.log.bytes(durable, last) > self.options.owed_bytes / 2;
-        state.owed_since = match state.owed_since {
+        state.disk_behind_since = match state.disk_behind_since {
             _ if durable == last => None,
             Some((at, since)) if at == durable || lags => Some((durable, since)),
             _ => Some((durable, now)),
         };
-        let owed = state.owed_since.filter(|(_, since)| now.since(*since) > timing.patience);
+        let owed = state.disk_behind_since.filter(|(_, since)| now.since(*since) > timing.patience);
         // If no other disk has written the batch either, all disks are slow, and no other node would lead better.
         if let Some((at, since)) = owed
             && state.heir.is_none()
@@ -381,8 +383,8 @@ impl Replica {
         {
             let (first, ms) = (at.next(), now.since(since).as_millis());
             self.out.push(Effect::Tell(format!(
-                "this disk owes batch {first} for {ms} ms, patience is {} ms; node {heir} is asked to lead. Check the \
-                 device under the data directory",
+                "batch {first} has waited {ms} ms for this disk, the election timeout is {} ms; transferring leadership to \
+                 node {heir}. Check the device under the data directory",
                 timing.patience.as_millis()
             )));
             let _ = self.transfer(now, heir);
@@ -394,7 +396,7 @@ impl Replica {
         let heartbeat = self.options.timing.heartbeat;
         let last = self.log.last();
         let leased = self.has_lease(now);
-        self.hold(now);
+        self.track_fetches(now);
         for place in 0..self.peers.len() {
             if !self.peers[place].link {
                 continue;
@@ -470,7 +472,7 @@ impl Replica {
         let half = 2 * self.log.bytes(peer.received, next.prev()) > bytes_max
             || 2 * (next.0 - peer.received.next().0) as usize > count_max;
         self.send_append(now, place, batches, answer || half);
-        self.peers[place].go_on_from(next);
+        self.peers[place].continue_from(next);
         true
     }
 
@@ -483,7 +485,7 @@ impl Replica {
     ) {
         let State::Leader(state) = &mut self.state else { return };
         let probe = state.probe;
-        state.probe_left = true;
+        state.probe_sent = true;
         self.note_probe(now);
         let to = self.peers[place].id;
         let index = self.peers[place].next.prev().max(self.log.base().index);
@@ -492,9 +494,9 @@ impl Replica {
             epoch: self.log.epoch(index).expect("a leader's log has no unknown slots"),
             chain: self.log.chain(index).expect("a leader's log has no unknown slots"),
         };
-        let (epoch, commit) = (self.promised, self.commit);
+        let (epoch, commit) = (self.promised(), self.commit);
         let (recycle, kept) = (self.recyclable(), self.kept());
-        self.say(to, Msg::Append(Append { epoch, probe, commit, prev, recycle, kept, answer, batches }));
+        self.send(to, Msg::Append(Append { epoch, probe, commit, prev, recycle, kept, answer, batches }));
         let peer = &mut self.peers[place];
         peer.sent_at = now;
         if answer {
@@ -504,14 +506,14 @@ impl Replica {
     }
 
     fn hand_over(&mut self, now: Nanos) {
-        let (last, epoch) = (self.log.last(), self.promised);
+        let (last, epoch) = (self.log.last(), self.promised());
         let State::Leader(state) = &mut self.state else { return };
         let Some((heir, until)) = state.heir else { return };
         if self.peers.iter().any(|peer| peer.id == heir && peer.matched == last && peer.link) {
             // Sent once; if the transfer fails, the leader resumes at `until`.
             state.heir = Some((NodeId(0), until.min(now.plus(self.options.timing.patience))));
             self.end_lease(true); // The heir may campaign at once: followers release it from the lease.
-            self.say(heir, Msg::TakeOver { epoch });
+            self.send(heir, Msg::TakeOver { epoch });
         }
     }
 }

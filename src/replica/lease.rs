@@ -24,7 +24,7 @@ use crate::core::{Replica, State};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lease {
     /// Probes in flight, oldest first, and when each was first sent.
-    left: VecDeque<(u64, Nanos)>,
+    probes: VecDeque<(u64, Nanos)>,
     until: Nanos,
     /// A node was asked to take over.
     over: bool,
@@ -32,22 +32,22 @@ pub(super) struct Lease {
 
 /// When this node last heard a leader, for the lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Heard {
+pub(super) struct LeaseContact {
     at: Nanos,
     /// Heard in the round that started at `at`; the clock of the next round will count instead.
     fresh: bool,
 }
 
-impl Heard {
-    pub fn new(now: Nanos) -> Heard {
-        Heard { at: now, fresh: true }
+impl LeaseContact {
+    pub fn new(now: Nanos) -> LeaseContact {
+        LeaseContact { at: now, fresh: true }
     }
 
     /// After a start this node does not know which leader it heard before, so it counts as just heard.
-    pub fn at_start(now: Nanos) -> Heard {
+    pub fn at_start(now: Nanos) -> LeaseContact {
         match planted::is(Bug::LeaseForgottenByRestart) {
-            false => Heard::new(now),
-            true => Heard { at: Nanos(0), fresh: false },
+            false => LeaseContact::new(now),
+            true => LeaseContact { at: Nanos(0), fresh: false },
         }
     }
 }
@@ -64,15 +64,15 @@ impl Replica {
     }
 
     /// Starts a new round: a message of an earlier round was certainly heard before `now`.
-    pub(super) fn pass_time(&mut self, now: Nanos) {
-        if self.options.timing.lease && self.listened.fresh && now > self.listened.at {
-            self.listened = Heard { at: now, fresh: false };
+    pub(super) fn settle_lease_contact(&mut self, now: Nanos) {
+        if self.options.timing.lease && self.lease_contact.fresh && now > self.lease_contact.at {
+            self.lease_contact = LeaseContact { at: now, fresh: false };
         }
     }
 
-    pub(super) fn listen(&mut self, now: Nanos) {
+    pub(super) fn note_lease_contact(&mut self, now: Nanos) {
         if self.options.timing.lease {
-            self.listened = Heard::new(now);
+            self.lease_contact = LeaseContact::new(now);
         }
     }
 
@@ -82,11 +82,11 @@ impl Replica {
         if !self.is_bindable() {
             return None;
         }
-        if self.hinted.is_some() && planted::is(Bug::LeaseIgnoresHint) {
+        if self.following.gone().is_some() && planted::is(Bug::LeaseIgnoresHint) {
             return None;
         }
-        let until = self.listened.at.plus(self.options.timing.patience);
-        (self.listened.fresh || now < until).then_some(until)
+        let until = self.lease_contact.at.plus(self.options.timing.patience);
+        (self.lease_contact.fresh || now < until).then_some(until)
     }
 
     /// Whether the lease allows this node to answer reads that arrived before `now` was read.
@@ -99,9 +99,9 @@ impl Replica {
     pub(super) fn note_probe(&mut self, now: Nanos) {
         if let State::Leader(state) = &mut self.state
             && self.options.timing.lease
-            && state.lease.left.back().is_none_or(|&(probe, _)| probe < state.probe)
+            && state.lease.probes.back().is_none_or(|&(probe, _)| probe < state.probe)
         {
-            state.lease.left.push_back((state.probe, now));
+            state.lease.probes.push_back((state.probe, now));
         }
     }
 
@@ -111,7 +111,7 @@ impl Replica {
             return;
         }
         let shortest = Cell::new(self.options.timing.patience.as_millis() as u32);
-        let newest = self.answered(self.voice(), |peer| match peer.binds {
+        let newest = self.answered(self.member_id(), |peer| match peer.binds {
             0 => 0,
             binds => {
                 shortest.set(shortest.get().min(binds));
@@ -119,13 +119,13 @@ impl Replica {
             }
         });
         let State::Leader(state) = &mut self.state else { return };
-        while let Some(&(probe, at)) = state.lease.left.front().filter(|(probe, _)| *probe <= newest) {
+        while let Some(&(probe, at)) = state.lease.probes.front().filter(|(probe, _)| *probe <= newest) {
             let length = Nanos::from_millis(u64::from(shortest.get()) * 3 / 4);
             state.lease.until = state.lease.until.max(at.plus(length));
             if probe == state.probe {
                 break; // It may be sent again; its first time still counts.
             }
-            state.lease.left.pop_front();
+            state.lease.probes.pop_front();
         }
         if state.lease.until <= now {
             state.lease.until = Nanos(0); // The lease has expired: reads that wait for it need a probe instead.
@@ -133,9 +133,9 @@ impl Replica {
     }
 
     /// The next round determines when the leader was heard.
-    pub(super) fn heard_deadline(&self) -> Nanos {
-        let settle = self.options.timing.lease && self.listened.fresh;
-        if settle { self.listened.at.plus(Nanos(1)) } else { Nanos::MAX }
+    pub(super) fn lease_contact_deadline(&self) -> Nanos {
+        let settle = self.options.timing.lease && self.lease_contact.fresh;
+        if settle { self.lease_contact.at.plus(Nanos(1)) } else { Nanos::MAX }
     }
 
     /// When reads of this round may be answered: in the next round, which has a later clock reading.
@@ -160,7 +160,7 @@ impl Replica {
     }
 
     pub(super) fn bound_by(&mut self, from: NodeId, epoch: Epoch, binds: u32) {
-        if epoch == self.promised
+        if epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
             peer.binds = binds;

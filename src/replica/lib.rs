@@ -1,12 +1,17 @@
-//! Agreement: who leads, what is in the log, what is committed. Uses no clocks, sockets, disks, threads or
-//! randomness of its own.
+//! The consensus algorithm: elections, replication, commit, linearizable reads, membership, and repair of damaged logs.
+//! It resembles Raft: an epoch is a term, and a batch is an entry. This crate uses no clocks, sockets, disks or threads.
 //!
-//! `Replica` takes in messages (`on_message`), the store's answers (`on_durable`, `on_marked`, ...), links
-//! (`on_link_up`, `on_link_down`), time (`on_tick`, at `deadline` at the latest) and proposals (`propose`,
-//! `read`), and returns `Effect`s, which the caller carries out in order.
+//! Start with [`Replica`]. The commented traces in the folder `stories` show it at work. In each turn, its caller:
 //!
-//! Safety rests on two durable numbers: `promised`, which is raised and flushed before any answer to a
-//! candidate, and `history`, the epoch of the last batch in the log. Elections compare (history, last index).
+//! 1. passes in messages ([`Replica::on_message`]), completed writes ([`Replica::on_durable`], [`Replica::on_marked`]),
+//!    changes of connections ([`Replica::on_link_up`]) and requests ([`Replica::propose`], [`Replica::read`]);
+//! 2. calls [`Replica::on_tick`] if [`Replica::deadline`] has passed;
+//! 3. calls [`Replica::flush`], and carries out the [`Effect`]s from [`Replica::poll_effects`] in order.
+//!
+//! Safety rests on two durable numbers. The *promised* epoch is on disk before a node responds to a request for its vote. The
+//! *history* is the epoch of the last batch in the log. Elections compare the history first, and then the last index.
+//!
+//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The state that they share is in `parts`.
 
 mod admission;
 mod bytes;
@@ -28,14 +33,16 @@ mod lost;
 mod member;
 mod msg;
 mod options;
+mod parts;
 mod peer;
 mod plan;
 mod reads;
+mod report;
 mod room;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod view;
-mod word;
 
 pub use counts::Counts;
 pub use hello::{HELLO_MAX, Hello, Signed};
@@ -45,8 +52,8 @@ pub use leader::Refusal;
 pub use member::CONFIG_KIND;
 pub use msg::{Append, FRAME_MAX, LastEntry, LogPoint, Msg, Vote};
 pub use options::{Found, Options, Timing};
-pub use peer::Met;
+pub use peer::ConfigVersion;
 pub use plan::Progress;
-pub use word::{Copied, Word};
+pub use report::{LogReport, SlotReport};
 
 pub use self::core::{Effect, Replica};

@@ -8,7 +8,7 @@ use quorate_journal::parcel::Base;
 use quorate_journal::{Batch, BatchHead, SlotState};
 
 use crate::LastEntry;
-use crate::word::Copied;
+use crate::report::SlotReport;
 
 /// An index above the base.
 #[derive(Clone, Debug)]
@@ -173,7 +173,7 @@ impl Log {
 
     /// Drops all batches above `after`.
     pub fn cut(&mut self, after: Index) {
-        assert!(after >= self.base.index, "what a snapshot holds is never cut");
+        assert!(after >= self.base.index, "a cut must not go below the base");
         while self.last() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached -= slot.batch.as_ref().map_or(0, memory);
@@ -260,12 +260,12 @@ impl Log {
     }
 
     /// What this log has of a batch that another node has lost.
-    pub fn copied(&self, index: Index) -> Copied {
+    pub fn copied(&self, index: Index) -> SlotReport {
         match index {
-            _ if index > self.last() => Copied::Absent,
-            _ if self.torn.contains(&index) => Copied::Torn,
-            _ if self.unknown.contains(&index) => Copied::Spoilt,
-            _ => Copied::Held,
+            _ if index > self.last() => SlotReport::Absent,
+            _ if self.torn.contains(&index) => SlotReport::Torn,
+            _ if self.unknown.contains(&index) => SlotReport::Damaged,
+            _ => SlotReport::Held,
         }
     }
 
@@ -386,7 +386,7 @@ mod tests {
 
     /// On a disk of 512 MB, a thousand batches kept for lagging members filled the whole log.
     #[test]
-    fn what_is_kept_for_others_has_a_bound_in_bytes_too() {
+    fn the_retained_log_is_bounded_in_bytes() {
         let mut log = Log::new(Base::default(), Index(0), Membership::of_voters(3));
         chain_of(8).into_iter().for_each(|batch| log.push(batch));
         let within = |most, pages: usize| log.last_within(most, (pages * PAGE) as u64);

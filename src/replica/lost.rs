@@ -8,7 +8,7 @@ use quorate_journal::Batch;
 
 use crate::core::{Effect, Replica, State};
 use crate::election::Answer;
-use crate::word::Copied;
+use crate::report::SlotReport;
 
 impl Replica {
     /// A voter has sent what it holds in the lost slot, but nothing here proves that this is the lost batch. `None`: it
@@ -19,12 +19,12 @@ impl Replica {
         let is_asked = ballot.about == Some(lost);
         let answer = ballot.of(from);
         // A voter that has unknown slots itself may claim a better log than it has.
-        let is_sure = answer.word.is_some_and(|word| word.unsure.is_none());
-        if !is_asked || answer.slot != Some(Copied::Held) || newer || copy.is_some() && !is_sure {
+        let is_sure = answer.report.is_some_and(|report| report.first_unknown.is_none());
+        if !is_asked || answer.slot != Some(SlotReport::Held) || newer || copy.is_some() && !is_sure {
             return;
         }
         if copy.is_none() {
-            answer.slot = Some(Copied::Absent);
+            answer.slot = Some(SlotReport::Absent);
         }
         answer.copy = copy;
         self.judge_unknown(now, lost);
@@ -47,37 +47,39 @@ impl Replica {
     pub(super) fn judge_unknown(&mut self, now: Nanos, lost: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let config = self.config();
-        let is_told = |answer: &Answer| answer.slot == Some(Copied::Absent) || answer.copy.is_some();
-        let told = ballot.answers.iter().filter(|answer| is_told(answer) && config.is_voter(answer.from));
-        if told.count() >= config.absence() {
+        let is_conclusive =
+            |answer: &Answer| answer.slot == Some(SlotReport::Absent) || answer.copy.is_some();
+        let conclusive =
+            ballot.answers.iter().filter(|answer| is_conclusive(answer) && config.is_voter(answer.from));
+        if conclusive.count() >= config.absence() {
             return self.settle_unknown(now, lost);
         }
         // Any of these configurations may have committed it.
         let since = self.log.config_of(lost.prev()).0;
         let in_force = self.log.configs().iter().filter(|(at, _)| *at >= since);
-        let (me, mine) = (self.voice(), self.log.is_first_torn());
+        let (me, mine) = (self.member_id(), self.log.is_first_torn());
         let has_no_other =
-            |answer: &Answer| is_told(answer) || !matches!(answer.slot, None | Some(Copied::Held));
+            |answer: &Answer| is_conclusive(answer) || !matches!(answer.slot, None | Some(SlotReport::Held));
         let is_me = |member: &Member| me.id == member.id && member.is(me.incarnation);
-        let spoke = |member: &Member| is_me(member) || ballot.has(member, has_no_other);
-        let nobody_has_one = ballot.answers.iter().all(|answer| answer.copy.is_none());
+        let has_answered = |member: &Member| is_me(member) || ballot.has(member, has_no_other);
+        let no_copy_exists = ballot.answers.iter().all(|answer| answer.copy.is_none());
         // A superblock contains one configuration. If the lost batch brought that one in, the earlier voters are unknown.
         let knows_voters = since < lost;
-        if !knows_voters || !in_force.flat_map(|(_, config)| config.voters()).all(spoke) {
-            if nobody_has_one && config.voters().all(spoke) {
+        if !knows_voters || !in_force.flat_map(|(_, config)| config.voters()).all(has_answered) {
+            if no_copy_exists && config.voters().all(has_answered) {
                 self.out.push(Effect::Tell(format!(
-                    "batch {lost} is damaged on this node, and no voter of today has a whole copy; one that voted when \
-                     it was new may have: bring it back, or restore a backup"
+                    "batch {lost} is damaged on this node, and no current voter has an intact copy; a former voter may \
+                     have one: start that node, or restore a backup"
                 )));
             }
             return;
         }
-        if mine && !ballot.answers.iter().any(|answer| answer.slot == Some(Copied::Spoilt)) {
+        if mine && !ballot.answers.iter().any(|answer| answer.slot == Some(SlotReport::Damaged)) {
             self.settle_unknown(now, lost);
-        } else if nobody_has_one && self.is_lost_for_long(now, lost) {
+        } else if no_copy_exists && self.is_lost_for_long(now, lost) {
             self.out.push(Effect::Halt(format!(
-                "batch {lost} is damaged on this node, and no other voter has a whole copy; it may have been \
-                 committed, so nothing is cut. Bring a disk back that has it, or restore a backup"
+                "batch {lost} is damaged on this node, and no other voter has an intact copy; it may have been committed, \
+                 so nothing is cut. Bring back a disk that has it, or restore a backup"
             )));
         }
     }
@@ -87,11 +89,7 @@ impl Replica {
         if self.config().voters().count() == 1 {
             return true;
         }
-        let (index, since) = *self.lost_since.get_or_insert((lost, now));
-        if index != lost {
-            self.lost_since = Some((lost, now));
-        }
-        index == lost && now.since(since) >= Nanos(2 * self.options.timing.patience.0)
+        self.losses.has_lasted(now, lost, Nanos(2 * self.options.timing.patience.0))
     }
 
     /// Either the lost batch was never committed, or it is the one from the voter with the best log of those that sent one: the
@@ -101,12 +99,12 @@ impl Replica {
     fn settle_unknown(&mut self, now: Nanos, lost: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let copies = ballot.answers.iter().filter(|answer| answer.copy.is_some());
-        let best = copies.max_by_key(|answer| answer.word.map(|word| word.last_entry));
+        let best = copies.max_by_key(|answer| answer.report.map(|report| report.last_entry));
         match best.and_then(|answer| answer.copy.clone()) {
             Some(batch) => {
                 self.counts.settled += 1;
                 self.repair(batch);
-                self.shed_install();
+                self.abandon_obsolete_install();
             }
             None => {
                 self.counts.absences += 1;
@@ -114,7 +112,7 @@ impl Replica {
             }
         }
         self.follow(now, None);
-        self.patience = now; // With a whole log it may campaign at once.
+        self.timer.expire_at(now); // With a whole log it may campaign at once.
     }
 
     /// Stops the node if the snapshot under this log is damaged here and on all other members that could have it.
@@ -123,14 +121,14 @@ impl Replica {
         let base = self.log.base().index;
         let since = self.log.config_of(base).0;
         let in_force = self.log.configs().iter().filter(|(at, _)| *at >= since);
-        let me = self.voice();
+        let me = self.member_id();
         let is_me = |member: &Member| me.id == member.id && member.is(me.incarnation);
-        let helpless = |member: &Member| is_me(member) || ballot.has(member, |answer| answer.helpless);
+        let lacks_state = |member: &Member| is_me(member) || ballot.has(member, |answer| answer.lacks_state);
         // Learners are not asked; one that has the snapshot offers it when it is needed.
-        if in_force.flat_map(|(_, config)| config.members()).all(helpless) {
+        if in_force.flat_map(|(_, config)| config.members()).all(lacks_state) {
             self.out.push(Effect::Halt(format!(
-                "the snapshot at {base}, on which this log stands, is damaged on this node, and no other member has a \
-                 whole one; without it the state cannot be had again. Bring a disk back that has it, or restore a backup"
+                "the snapshot at {base}, the base of this log, is damaged on this node, and no other member has an intact \
+                 copy; without it the state cannot be rebuilt. Bring back a disk that has it, or restore a backup"
             )));
         }
     }

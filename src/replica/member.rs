@@ -24,5 +24,5 @@ pub fn config_batch(config: &Membership) -> Builder {
 pub fn config_of(batch: &Batch) -> Membership {
     let command = Command::all(batch.body()).next().expect("a configuration batch holds a command");
     assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::Core as u8, CONFIG_KIND));
-    Membership::decode(&mut &command.payload[..]).expect("a leader encodes its configuration well")
+    Membership::decode(&mut &command.payload[..]).expect("the leader wrote a valid configuration")
 }

@@ -13,7 +13,7 @@ use quorate_journal::parcel::Base;
 use quorate_journal::{BATCH_HEAD, Batch, BatchHead};
 
 use crate::bytes::{Reader, Writer};
-use crate::word::{Copied, Word};
+use crate::report::{LogReport, SlotReport};
 
 /// The largest frame; a longer one does not come from a quorate peer.
 pub const FRAME_MAX: usize = 8 << 20;
@@ -80,7 +80,7 @@ pub enum Msg {
     Voted {
         epoch: Epoch,
         granted: bool,
-        word: Word,
+        report: LogReport,
     },
     Append(Append),
     /// Acknowledges an append. `received`: the sender's log equals the leader's up to here. `durable`: its disk has the
@@ -209,7 +209,7 @@ const HEADER: usize = 16;
 
 impl Msg {
     /// Whether it only tells the commit point, so that the receiver need not store or answer anything.
-    pub fn is_news(&self) -> bool {
+    pub fn is_commit_notice(&self) -> bool {
         matches!(self, Msg::Append(append) if !append.answer && append.batches.is_empty())
     }
 
@@ -257,10 +257,12 @@ impl Msg {
                 w.u8(3).u64(epoch.0).last_entry(*last_entry).u8(*resolve as u8).u8(*transfer as u8);
                 w.u64(lost.map_or(0, |index| index.0))
             }
-            Msg::Voted { epoch, granted, word } => {
-                w.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(word.last_entry);
-                w.u64(word.unsure.map_or(0, |index| index.0)).u8(word.torn as u8).u8(word.stateless as u8);
-                word.asked.iter().for_each(|(index, copied)| {
+            Msg::Voted { epoch, granted, report } => {
+                w.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
+                w.u64(report.first_unknown.map_or(0, |index| index.0))
+                    .u8(report.torn as u8)
+                    .u8(report.stateless as u8);
+                report.slot.iter().for_each(|(index, copied)| {
                     w.u64(index.0).u8(*copied as u8);
                 });
                 w
@@ -337,7 +339,7 @@ impl Msg {
         loop {
             match Msg::take_frame(input)? {
                 Some((kind, None)) if kind > NEWEST_KIND => {}
-                Some((_, None)) => return Err("a peer frame that makes no sense"),
+                Some((_, None)) => return Err("a peer frame cannot be decoded"),
                 Some((_, msg)) => return Ok(msg),
                 None => return Ok(None),
             }
@@ -352,13 +354,13 @@ impl Msg {
         // arrive, and ignore all messages meanwhile.
         let sound = sum::crc32c(&start[..4]) == u32::from_le_bytes(start[4..].try_into().unwrap());
         if !sound || !(9..=FRAME_MAX).contains(&length) {
-            return Err("a peer frame of impossible length");
+            return Err("a peer frame has an invalid length");
         }
         let Some((frame, tail)) = rest.split_at_checked(length) else { return Ok(None) };
         let crc = u32::from_le_bytes(frame[..4].try_into().unwrap());
         let fixed = u32::from_le_bytes(frame[4..8].try_into().unwrap()) as usize;
         let Some((head, batches)) = frame[8..].split_at_checked(fixed) else {
-            return Err("a peer frame shorter than it says");
+            return Err("a peer frame is shorter than its header states");
         };
         if sum::crc32c(&frame[4..8 + fixed]) != crc {
             return Err("a peer frame fails its checksum");
@@ -384,12 +386,12 @@ impl Msg {
             4 => Msg::Voted {
                 epoch: r.epoch()?,
                 granted: r.bool()?,
-                word: Word {
+                report: LogReport {
                     last_entry: r.last_entry()?,
-                    unsure: Some(r.index()?).filter(|index| index.0 > 0),
+                    first_unknown: Some(r.index()?).filter(|index| index.0 > 0),
                     torn: r.bool()?,
                     stateless: r.bool()?,
-                    asked: r.index().zip(r.u8().and_then(Copied::from_byte)),
+                    slot: r.index().zip(r.u8().and_then(SlotReport::from_byte)),
                 },
             },
             5 => Msg::Append(Append {
@@ -459,9 +461,9 @@ impl Msg {
 fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
     let mut batches = Vec::new();
     while !bytes.is_empty() {
-        let head = BatchHead::decode(bytes).map_err(|_| "a batch from a peer has a broken head")?;
+        let head = BatchHead::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
         let Some((batch, rest)) = bytes.split_at_checked((head.length as usize).max(BATCH_HEAD)) else {
-            return Err("a batch from a peer is cut short");
+            return Err("a batch from a peer is truncated");
         };
         // The only copy on a follower: from the socket's buffer into aligned pages for the disk.
         let batch = Batch::open(Block::copy_of(batch)).map_err(|_| "a batch from a peer is damaged")?;
@@ -496,12 +498,12 @@ mod tests {
             Msg::Voted {
                 epoch: Epoch(5),
                 granted: true,
-                word: Word {
+                report: LogReport {
                     last_entry,
-                    unsure: Some(Index(8)),
+                    first_unknown: Some(Index(8)),
                     torn: true,
                     stateless: true,
-                    asked: Some((Index(9), Copied::Torn)),
+                    slot: Some((Index(9), SlotReport::Torn)),
                 },
             },
             Msg::Append(Append {

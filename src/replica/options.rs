@@ -4,7 +4,7 @@ use quorate_base::{ClusterId, Index, Nanos, NodeId};
 use quorate_journal::parcel::Marks;
 use quorate_journal::{Batch, BatchHead, SlotState};
 
-/// Timeouts. Each wait for a leader takes a random time from `patience..2 * patience`.
+/// Timeouts. `patience` is the election timeout: each wait for a leader takes a random time from `patience..2 * patience`.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     pub heartbeat: Nanos,

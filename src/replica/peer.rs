@@ -1,6 +1,7 @@
 //! What this node knows of another member: its link, and, on the leader, its progress.
 
 use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut};
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Incarnation, Index, Member, Nanos, NodeId};
@@ -21,7 +22,7 @@ pub(super) enum Mode {
 
 /// Identifies the configurations in use: the index of the one at the commit point, that of the newest in the log, how often a
 /// snapshot has replaced the log, and the index of the newest one that other nodes have shown.
-pub type Met = (Index, Index, u64, Index);
+pub type ConfigVersion = (Index, Index, u64, Index);
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -31,7 +32,7 @@ pub(super) struct Peer {
     /// There is a connection.
     pub link: bool,
     /// Time of its last answer in this epoch.
-    pub heard: Nanos,
+    pub last_contact: Nanos,
     pub mode: Mode,
     /// The next batch to send.
     pub next: Index,
@@ -72,7 +73,7 @@ impl Peer {
             id,
             incarnation: None,
             link: false,
-            heard: now,
+            last_contact: now,
             mode: Mode::Probing,
             next: Index(1),
             received: Index(0),
@@ -105,7 +106,7 @@ impl Peer {
     /// Starts over from `next`, to find out what the follower has.
     pub fn probe_from(&mut self, next: Index) {
         self.mode = Mode::Probing;
-        self.go_on_from(next);
+        self.continue_from(next);
         self.received = next.prev();
         self.commit_sent = Index(0);
         self.sent_at = Nanos(0); // Send at once.
@@ -131,14 +132,14 @@ impl Peer {
         if waits { self.trip.max(now.since(self.asked_at)) } else { self.trip }
     }
 
-    /// Offers it this snapshot. From now on it has one patience to begin the fetch.
+    /// Records the offer of a snapshot. The follower has one election timeout to begin the fetch.
     pub fn fetch(&mut self, index: Index, now: Nanos) {
         self.mode = Mode::Snapshot(index);
         self.moved_at = now;
     }
 
     /// Continues from `next`: the batches before it were sent, or are not needed.
-    pub fn go_on_from(&mut self, next: Index) {
+    pub fn continue_from(&mut self, next: Index) {
         self.next = next;
         while self.ahead.front().is_some_and(|batch| batch.index() < next) {
             self.ahead.pop_front();
@@ -165,10 +166,10 @@ impl Peer {
     }
 
     /// Its log equals this one up to `received`: continues from there.
-    pub fn stream_behind(&mut self, received: Index) {
+    pub fn stream_after(&mut self, received: Index) {
         self.mode = Mode::Streaming;
         self.received = received;
-        self.go_on_from(received.next());
+        self.continue_from(received.next());
     }
 
     /// Whether everything that was sent has arrived.
@@ -177,53 +178,111 @@ impl Peer {
     }
 }
 
+/// One `Peer` for each other member of the configurations in force, sorted by id. Handlers access them as a slice, so they
+/// can update a peer's progress, but cannot add or remove one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peers {
+    list: Vec<Peer>,
+    /// The configurations for which `list` was made.
+    config_version: Option<ConfigVersion>,
+    /// The nodes with a connection, members or not: a later configuration may name them again.
+    links: Vec<NodeId>,
+}
+
+impl Peers {
+    /// The nodes with a connection, members or not.
+    pub fn connected(&self) -> Vec<NodeId> {
+        self.links.clone()
+    }
+
+    /// Keeps exactly these peers. Probing of a new peer starts at `last`, the end of this node's log.
+    fn set_members(&mut self, now: Nanos, ids: &[NodeId], last: Index) {
+        self.list.retain(|peer| ids.contains(&peer.id));
+        for &id in ids {
+            if !self.list.iter().any(|peer| peer.id == id) {
+                let link = self.links.contains(&id);
+                self.list.push(Peer { link, received: last, next: last.next(), ..Peer::new(id, now) });
+            }
+        }
+        self.list.sort_by_key(|peer| peer.id);
+    }
+
+    /// Records the state of a connection. Returns the peer, if the node is one.
+    fn set_link(&mut self, id: NodeId, is_up: bool) -> Option<&mut Peer> {
+        self.links.retain(|&other| other != id);
+        self.links.extend(is_up.then_some(id));
+        let peer = self.list.iter_mut().find(|peer| peer.id == id)?;
+        peer.link = is_up;
+        Some(peer)
+    }
+
+    fn on_link_up(&mut self, id: NodeId) {
+        let Some(peer) = self.set_link(id, true) else { return };
+        peer.probe_sent = 0;
+        peer.probe_from(if peer.matched.0 == 0 { peer.next } else { peer.matched.next() });
+    }
+
+    fn on_link_down(&mut self, id: NodeId) {
+        let Some(peer) = self.set_link(id, false) else { return };
+        peer.fetching = false;
+        if let Mode::Snapshot(_) = peer.mode {
+            peer.mode = Mode::Probing;
+        }
+    }
+}
+
+impl Deref for Peers {
+    type Target = [Peer];
+
+    fn deref(&self) -> &[Peer] {
+        &self.list
+    }
+}
+
+impl DerefMut for Peers {
+    fn deref_mut(&mut self) -> &mut [Peer] {
+        &mut self.list
+    }
+}
+
 impl Replica {
     /// All nodes that this node communicates with: the members, and those whose removal is not committed yet, since they must
     /// learn of it and their answers still count.
-    pub fn fellows(&self) -> Vec<&Member> {
+    pub fn other_members(&self) -> Vec<&Member> {
         let before = self.log.config_of(self.commit).0;
         let in_force = self.log.configs().iter().rev().filter(|(at, _)| *at >= before);
-        let mut fellows: Vec<&Member> = Vec::new();
+        let mut other_members: Vec<&Member> = Vec::new();
         for member in in_force.flat_map(|(_, config)| config.members()) {
-            if member.id != self.options.me && !fellows.iter().any(|fellow| fellow.id == member.id) {
-                fellows.push(member);
+            if member.id != self.options.me && !other_members.iter().any(|other| other.id == member.id) {
+                other_members.push(member);
             }
         }
-        fellows.sort_by_key(|member| member.id);
-        fellows
+        other_members.sort_by_key(|member| member.id);
+        other_members
     }
 
-    /// The configurations for which `fellows` was computed last.
-    pub fn met(&self) -> Option<Met> {
-        self.met
+    /// The configurations for which `other_members` was computed last.
+    pub fn config_version(&self) -> Option<ConfigVersion> {
+        self.peers.config_version
     }
 
     /// Updates the list of peers when the configurations in force change.
-    pub(super) fn meet_peers(&mut self, now: Nanos) {
+    pub(super) fn update_peers(&mut self, now: Nanos) {
         let (decided, newest) = (self.log.config_of(self.commit).0, self.log.config_at());
-        let in_force = Some((decided, newest, self.counts.installs, self.elsewhere.0.1));
-        if self.met == in_force {
+        let in_force = Some((decided, newest, self.counts.installs, self.admission.newest_shown_at()));
+        if self.peers.config_version == in_force {
             return;
         }
-        self.met = in_force;
+        self.peers.config_version = in_force;
         self.notice_removal();
-        let ids: Vec<NodeId> = self.fellows().iter().map(|member| member.id).collect();
+        let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
         // The leader's last message to a removed node tells it that the removal is committed.
         for place in 0..self.peers.len() {
             if self.peers[place].link && !ids.contains(&self.peers[place].id) {
                 self.send_append(now, place, Vec::new(), false);
             }
         }
-        self.peers.retain(|peer| ids.contains(&peer.id));
-        for id in ids {
-            if self.peer(id).is_none() {
-                let mut peer = Peer::new(id, now);
-                (peer.received, peer.next) = (self.log.last(), self.log.last().next());
-                peer.link = self.links.contains(&id);
-                self.peers.push(peer);
-            }
-        }
-        self.peers.sort_by_key(|peer| peer.id);
+        self.peers.set_members(now, &ids, self.log.last());
     }
 
     pub(super) fn peer(&self, id: NodeId) -> Option<&Peer> {
@@ -236,45 +295,29 @@ impl Replica {
 
     /// A connection to this peer was established. Messages sent on an earlier one may be lost.
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
-        self.links.retain(|&up| up != id);
-        self.links.push(id);
-        if let Some(peer) = self.peer_mut(id) {
-            peer.link = true;
-            peer.probe_sent = 0;
-            let next = peer.matched.next().max(Index(1));
-            let next = if peer.matched.0 == 0 { peer.next } else { next };
-            peer.probe_from(next);
-        }
-        self.hinted = self.hinted.filter(|&gone| gone != id);
-        self.repeat_to(now, id);
-        self.tidy(now);
+        self.peers.on_link_up(id);
+        self.following.on_link_up(id);
+        self.request_vote(id); // A request may have been lost with the old connection.
+        self.finish_step(now);
     }
 
     /// The connection has ended. `refused`: the node's machine answers, but its process has ended.
     pub fn on_link_down(&mut self, now: Nanos, id: NodeId, refused: bool) {
-        self.pass_time(now);
-        self.links.retain(|&up| up != id);
-        if let Some(peer) = self.peer_mut(id) {
-            peer.link = false;
-            peer.fetching = false;
-            if let Mode::Snapshot(_) = peer.mode {
-                peer.mode = Mode::Probing;
-            }
-        }
+        self.settle_lease_contact(now);
+        self.peers.on_link_down(id);
         if refused {
             self.on_leader_gone(now, id);
         }
-        self.tidy(now);
+        self.finish_step(now);
     }
 
-    /// This node's process has ended, as it said itself or its machine reports. If it was the leader, another one is needed.
+    /// The process of node `id` has ended. If that node was the leader, this one starts an election.
     pub(super) fn on_leader_gone(&mut self, now: Nanos, id: NodeId) {
         let mine = matches!(self.state, State::Follower { leader } if leader == Some(id));
-        if mine && self.hinted.is_none() {
-            self.hinted = Some(id);
+        if mine && self.following.on_gone(id) {
             self.counts.hints += 1;
-            if !self.starting {
-                self.lose_patience(now); // While loading its state, a node campaigns only after its patience.
+            if !self.is_starting() {
+                self.on_election_timeout(now); // While loading its state, a node campaigns only after its election timeout.
             }
         }
     }

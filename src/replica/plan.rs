@@ -8,11 +8,11 @@ use quorate_base::{
 use crate::Refusal;
 use crate::core::Replica;
 
-/// The members after a step. `heard` returns the current incarnation of a node.
+/// The members after a step. `last_contact` returns the current incarnation of a node.
 fn after(
     before: &Membership,
     step: &Step,
-    heard: impl Fn(NodeId) -> Option<Incarnation>,
+    last_contact: impl Fn(NodeId) -> Option<Incarnation>,
 ) -> Result<Membership, Refusal> {
     Ok(match step {
         Step::Learner { id, incarnation, address } => {
@@ -25,7 +25,7 @@ fn after(
         }
         Step::Voter { id } => {
             let member = before.member(*id).ok_or(Refusal::NotReady)?;
-            let incarnation = heard(*id).ok_or(Refusal::NotReady)?;
+            let incarnation = last_contact(*id).ok_or(Refusal::NotReady)?;
             let incarnation = if member.is(incarnation) { incarnation } else { member.incarnation };
             before.with(Member { incarnation, role: Role::Voter, ..member.clone() })
         }
@@ -74,7 +74,7 @@ impl Replica {
             }
             // After a removal, enough of the remaining voters must answer.
             is_known &= !matches!(step, Step::Voter { .. });
-            if is_known && matches!(step, Step::Remove { .. }) && !self.is_heard_by_majority(now, &next) {
+            if is_known && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next) {
                 return Err(Refusal::TooFewLeft);
             }
             config = next;
@@ -88,7 +88,7 @@ impl Replica {
     /// Continues the leader's plan. First the incarnations of the founders are recorded, as soon as all are known. Then each
     /// step is proposed once the previous one is committed and the step is possible. When no step is left, members' keys are
     /// recorded.
-    pub fn go_on_with_plan(&mut self, now: Nanos, wall_ms: u64) {
+    pub fn advance_plan(&mut self, now: Nanos, wall_ms: u64) {
         if self.leads().is_none() || self.log().config_at() > self.commit() || !self.may_propose() {
             return;
         }
@@ -111,7 +111,7 @@ impl Replica {
     fn named(&self) -> Membership {
         let mut config = self.config().clone();
         for member in self.config().voters().filter(|member| member.incarnation == Incarnation::OPEN) {
-            if let Some(incarnation) = self.heard_of(member.id) {
+            if let Some(incarnation) = self.incarnation_of(member.id) {
                 config = config.with(Member { incarnation, ..member.clone() });
             }
         }
@@ -126,7 +126,7 @@ impl Replica {
             if matches!(step, Step::Voter { id } if !self.is_caught_up(id)) {
                 return Err(Refusal::NotReady);
             }
-            config = after(&config, &step, |id| self.heard_of(id))?;
+            config = after(&config, &step, |id| self.incarnation_of(id))?;
         }
         config.plan = plan;
         Ok(self.with_keys(config, false))

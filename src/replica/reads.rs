@@ -35,19 +35,19 @@ impl Replica {
     /// Starts a linearizable read of this node; answered by `ReadReady` or `ReadFailed`.
     pub fn read(&mut self, now: Nanos, id: u64) {
         match self.leader() {
-            Some(leader) if leader == self.options.me => self.take_read(now, self.voice(), id),
+            Some(leader) if leader == self.options.me => self.take_read(now, self.member_id(), id),
             Some(leader) => {
-                self.asked.push_back((id, now));
-                let epoch = self.promised;
-                self.say(leader, Msg::ReadIndex { epoch, id });
+                self.forwarded_reads.push(now, id);
+                let epoch = self.promised();
+                self.send(leader, Msg::ReadIndex { epoch, id });
             }
             None => self.out.push(Effect::ReadFailed { id }),
         }
-        self.tidy(now);
+        self.finish_step(now);
     }
 
     pub(super) fn on_read_index(&mut self, now: Nanos, from: MemberId, epoch: Epoch, id: u64) {
-        if epoch == self.promised && self.is_leader() {
+        if epoch == self.promised() && self.is_leader() {
             self.take_read(now, from, id);
         } // Otherwise the follower will learn of the new epoch by itself.
     }
@@ -90,9 +90,9 @@ impl Replica {
     /// counts as having answered all. So does `asker`: by its question it confirms that it follows, after its reads arrived.
     pub(super) fn answered(&self, asker: MemberId, by: impl Fn(&Peer) -> u64) -> u64 {
         let newest = |member: &Member| {
-            let mut sure = [self.voice(), asker].into_iter();
-            let is_sure = sure.any(|voice| voice.id == member.id && member.is(voice.incarnation));
-            Index(if is_sure { u64::MAX } else { self.speaking(member).map_or(0, &by) })
+            let mut sure = [self.member_id(), asker].into_iter();
+            let is_sure = sure.any(|node| node.id == member.id && member.is(node.incarnation));
+            Index(if is_sure { u64::MAX } else { self.peer_of(member).map_or(0, &by) })
         };
         self.config().quorum_index(newest).0
     }
@@ -106,7 +106,7 @@ impl Replica {
         let (mut reads, me) = (std::mem::take(&mut state.reads), self.options.me);
         let confirmed = |asker: MemberId| self.answered(asker, |peer| peer.probe_acked);
         let (mut ready, mut by_clock) = (Vec::new(), 0);
-        let mut asker = (self.voice(), confirmed(self.voice()));
+        let mut asker = (self.member_id(), confirmed(self.member_id()));
         reads.retain(|read| {
             if asker.0 != read.from {
                 asker = (read.from, confirmed(read.from));
@@ -125,7 +125,7 @@ impl Replica {
             self.out.push(if read.from.id == me {
                 Effect::ReadReady { id: read.id, index: read.index }
             } else {
-                let msg = Msg::ReadIndexed { epoch: self.promised, id: read.id, index: read.index };
+                let msg = Msg::ReadIndexed { epoch: self.promised(), id: read.id, index: read.index };
                 Effect::Send { to: read.from.id, msg }
             });
         }
@@ -136,12 +136,10 @@ impl Replica {
 
     pub(super) fn on_read_indexed(&mut self, epoch: Epoch, id: u64, index: Index) {
         // An answer from an earlier epoch proves nothing: a newer leader may have committed more since.
-        let Some(nth) = self.asked.iter().position(|(asked, _)| *asked == id) else { return };
-        if epoch == self.promised {
-            // Answers arrive in order: earlier ones were lost with a connection.
-            let lost = self.asked.drain(..nth).map(|(id, _)| Effect::ReadFailed { id });
-            self.out.extend(lost);
-            self.asked.pop_front();
+        if epoch == self.promised()
+            && let Some(lost) = self.forwarded_reads.confirm(id)
+        {
+            self.out.extend(lost.map(|id| Effect::ReadFailed { id }));
             self.out.push(Effect::ReadReady { id, index });
         }
     }

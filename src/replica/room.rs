@@ -8,15 +8,15 @@ use crate::core::Replica;
 impl Replica {
     /// Sets how many bytes of state this node's disk has room for; 0 if it has no room for new files.
     pub fn set_capacity(&mut self, bytes: u64) {
-        self.capacity = bytes;
+        self.space.set_capacity(bytes);
     }
 
     pub fn capacity(&self) -> u64 {
-        self.capacity
+        self.space.capacity()
     }
 
     pub(super) fn note_capacity(&mut self, from: NodeId, epoch: Epoch, bytes: u64) {
-        if epoch == self.promised
+        if epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
             peer.capacity = bytes;
@@ -28,9 +28,9 @@ impl Replica {
     pub fn capacity_of_majority(&self, now: Nanos) -> u64 {
         let patience = Nanos(2 * self.options.timing.patience.0);
         let room = |member: &Member| {
-            Index(match self.speaking(member) {
-                _ if member.id == self.options.me => self.capacity,
-                Some(peer) if now.since(peer.heard) < patience => peer.capacity,
+            Index(match self.peer_of(member) {
+                _ if member.id == self.options.me => self.space.capacity(),
+                Some(peer) if now.since(peer.last_contact) < patience => peer.capacity,
                 _ => 0,
             })
         };

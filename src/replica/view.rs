@@ -3,7 +3,6 @@
 use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::Batch;
 
-use crate::LastEntry;
 use crate::core::{Replica, State};
 use crate::log::Log;
 use crate::peer::Peer;
@@ -16,12 +15,12 @@ impl Replica {
 
     /// Whether the state must come from a peer.
     pub fn is_stateless(&self) -> bool {
-        self.stateless
+        self.snapshots.is_stateless()
     }
 
     /// Whether the state is being loaded from this disk.
     pub fn is_starting(&self) -> bool {
-        self.starting
+        self.snapshots.is_starting()
     }
 
     pub fn me(&self) -> NodeId {
@@ -33,7 +32,7 @@ impl Replica {
     }
 
     pub fn promised(&self) -> Epoch {
-        self.promised
+        self.promise.epoch()
     }
 
     pub fn commit(&self) -> Index {
@@ -41,7 +40,7 @@ impl Replica {
     }
 
     pub fn durable(&self) -> Index {
-        self.durable
+        self.disk.durable()
     }
 
     pub fn last(&self) -> Index {
@@ -62,13 +61,13 @@ impl Replica {
 
     /// Whether a follower needs a snapshot that does not exist yet.
     pub fn is_snapshot_wanted(&self) -> bool {
-        self.snapshot_wanted
+        self.snapshots.is_wanted()
     }
 
     /// The epoch that this node leads, once it has committed a batch in it and may answer for the cluster.
     pub fn leads(&self) -> Option<Epoch> {
         match &self.state {
-            State::Leader(state) if self.commit >= state.start => Some(self.promised),
+            State::Leader(state) if self.commit >= state.start => Some(self.promise.epoch()),
             _ => None,
         }
     }
@@ -76,19 +75,14 @@ impl Replica {
     /// Describes what is in progress: on this node, or with a peer.
     pub fn doing(&self, with: Option<NodeId>) -> String {
         match with {
-            Some(id) => format!("treats it as {:?}", self.peer(id)),
+            Some(id) => format!("tracks it as {:?}", self.peer(id)),
             None => format!(
-                "cuts {:?}, installs {:?}, has verified {}, promises ({}, {:?}), on disk {:?}, holds {} answers back, follows \
-                 {:?}, gone by its port {:?}, refuses {:?}, links {:?}",
-                self.cutting,
+                "{:?}, install {:?}, {:?}, leader {:?}, {:?}, refused {:?}, links {:?}",
+                self.disk,
                 self.install,
-                self.verified,
-                self.promised,
-                self.vote,
-                self.marked,
-                self.held.len(),
+                self.promise,
                 self.leader(),
-                self.hinted,
+                self.following,
                 self.incarnations.refused(),
                 self.peers.iter().filter(|peer| peer.link).map(|peer| peer.id.0).collect::<Vec<_>>()
             ),
@@ -97,7 +91,7 @@ impl Replica {
 
     /// The highest commit point that this node knows; its own log may not reach it yet.
     pub fn decided(&self) -> Index {
-        self.decided.max(self.commit)
+        self.following.leader_commit().max(self.commit)
     }
 
     /// The newest feature level that this build knows.
@@ -106,11 +100,11 @@ impl Replica {
     }
 
     pub fn boot(&self) -> BootCount {
-        self.boot
+        self.superblock.boot()
     }
 
     pub fn incarnation(&self) -> Incarnation {
-        self.incarnation
+        self.superblock.incarnation()
     }
 
     pub fn peers_up(&self) -> usize {
@@ -126,21 +120,21 @@ impl Replica {
 
     /// Whether this node was a member and has been removed.
     pub fn is_removed(&self) -> bool {
-        self.removed
+        self.admission.is_removed()
     }
 
     /// Whether this node is in contact with a quorum, so that it may answer heartbeats of clients.
     pub fn is_serving(&self, now: Nanos) -> bool {
         match &self.state {
             State::Leader(_) => self.leads().is_some(),
-            State::Follower { leader: Some(_) } => self.leader_lives(now),
+            State::Follower { leader: Some(_) } => self.is_leader_alive(now),
             _ => false,
         }
     }
 
     /// When another leader was last heard from.
-    pub fn heard(&self) -> Nanos {
-        self.heard
+    pub fn last_contact(&self) -> Nanos {
+        self.following.last_contact()
     }
 
     pub fn leader(&self) -> Option<NodeId> {
@@ -160,29 +154,24 @@ impl Replica {
 
     /// Whether the log has no spare segment.
     pub fn is_full(&self) -> bool {
-        self.full
+        self.space.is_full()
     }
 
     /// The base in the superblock.
     pub fn marked_base(&self) -> Index {
-        self.marked_base
-    }
-
-    /// The last entry that it would claim in an election.
-    pub fn says(&self) -> LastEntry {
-        self.last_entry()
+        self.disk.base()
     }
 
     pub fn vote(&self) -> Option<MemberId> {
-        self.vote
+        self.promise.vote()
     }
 
-    /// Whether it asks for votes, or whether others would vote for it.
-    pub fn is_asking(&self) -> bool {
-        matches!(self.state, State::Asking(_) | State::Candidate(_))
+    /// Whether this node is collecting pre-votes or votes.
+    pub fn is_campaigning(&self) -> bool {
+        matches!(self.state, State::PreCandidate(_) | State::Candidate(_))
     }
 
-    /// The epoch for which it asks for votes.
+    /// The epoch in which this node is a candidate.
     pub fn stands(&self) -> Option<Epoch> {
         match &self.state {
             State::Candidate(ballot) if !ballot.resolve => Some(ballot.epoch),
@@ -203,12 +192,12 @@ impl Replica {
     }
 
     /// Whether the messages of this incarnation are refused, because it was known to hold more.
-    pub fn refuses(&self, voice: MemberId) -> bool {
-        self.is_refused(voice)
+    pub fn refuses(&self, node: MemberId) -> bool {
+        self.is_refused(node)
     }
 
     /// Whether a node was asked to take over and has not done so yet.
-    pub fn has_told_heir(&self) -> bool {
+    pub fn has_sent_take_over(&self) -> bool {
         matches!(&self.state, State::Leader(state) if state.heir.is_some_and(|(heir, _)| heir == NodeId(0)))
     }
 
@@ -224,7 +213,7 @@ impl Replica {
     }
 
     fn heir(&self, suits: impl Fn(&Peer) -> bool) -> Option<NodeId> {
-        let fit = self.config().voters().filter_map(|member| self.speaking(member));
+        let fit = self.config().voters().filter_map(|member| self.peer_of(member));
         fit.filter(|peer| peer.may_lead() && suits(peer))
             .max_by_key(|peer| (peer.capacity > 0, peer.matched, peer.id))
             .map(|peer| peer.id)

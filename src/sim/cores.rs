@@ -8,8 +8,8 @@ use quorate_base::ports::Turn;
 use quorate_base::{Nanos, Rng};
 use quorate_pipeline::edge::Edge;
 use quorate_pipeline::lane::{Bell, silent};
-use quorate_pipeline::layout::{Pin, Stage, layout};
-use quorate_pipeline::node::{Core, Spot};
+use quorate_pipeline::layout::{Endpoint, Pin, Stage, layout};
+use quorate_pipeline::node::Core;
 use quorate_pipeline::station::Ports;
 
 /// Probability that a runnable thread is skipped in one turn.
@@ -48,7 +48,7 @@ impl Threads {
     /// Creates the threads for a machine with `cores` cores. `front` is the number of the real edge.
     pub fn new(cores: usize, front: usize) -> Threads {
         let mut places: Vec<Vec<Stage>> =
-            layout(cores, cores, Pin::No).into_iter().map(|one| one.places).collect();
+            layout(cores, cores, Pin::No).into_iter().map(|one| one.stages).collect();
         places.dedup(); // One edge is enough.
         let bell = || Arc::new(Rung(AtomicBool::new(true)));
         let all =
@@ -56,17 +56,17 @@ impl Threads {
         Threads { all, front }
     }
 
-    fn home(&self, spot: Spot) -> Option<usize> {
-        let place = match spot {
-            Spot::Stage(place) => place,
-            Spot::Edge(nth) if nth == self.front => Stage::Edge,
-            Spot::Edge(_) => return None,
+    fn home(&self, end: Endpoint) -> Option<usize> {
+        let place = match end {
+            Endpoint::Stage(place) => place,
+            Endpoint::Edge(nth) if nth == self.front => Stage::Edge,
+            Endpoint::Edge(_) => return None,
         };
         self.all.iter().position(|thread| thread.places.contains(&place))
     }
 
     /// The bell with which `from` wakes `to`.
-    pub fn bell(&self, from: Spot, to: Spot) -> Arc<dyn Bell> {
+    pub fn bell(&self, from: Endpoint, to: Endpoint) -> Arc<dyn Bell> {
         match self.home(to) {
             Some(home) if self.home(from) != Some(home) => self.all[home].bell.clone(),
             _ => silent(),
@@ -75,7 +75,7 @@ impl Threads {
 
     /// Wakes the thread of a stage that has received an external event.
     pub fn ring(&self, place: Stage) {
-        self.home(Spot::Stage(place)).into_iter().for_each(|home| self.all[home].bell.ring());
+        self.home(Endpoint::Stage(place)).into_iter().for_each(|home| self.all[home].bell.ring());
     }
 
     /// Runs a random subset of the runnable threads.

@@ -76,7 +76,7 @@ impl World {
         let Some(leader) = self.leader() else { return true };
         let machine = &self.machines[usize::from(node.0) - 1];
         let Some(process) = &machine.process else { return false };
-        let voice = process.core.order.replica().voice();
+        let voice = process.core.order.replica().member_id();
         let votes = process.core.order.replica().config().is_voter(voice);
         // The leader must know that this node held more than the copy does, and must be able to lead without it.
         let older = machine.disk.serial == serial && last.0 + 2 < self.oracles.decided().0;

@@ -353,7 +353,7 @@ impl Oracles {
         // A node may discard a damaged log that its own snapshot covers. That log is useless and prevents it from leading.
         let was_broken = view.damaged.range(..=base).next().is_some();
         // A learner or a new node may not know the other members yet, and relies on the leader.
-        if replica.config().is_voter(replica.voice()) && !was_broken && !configs.any(enough) {
+        if replica.config().is_voter(replica.member_id()) && !was_broken && !configs.any(enough) {
             return Err(format!(
                 "20: node {me} lets go of the log up to {base}, and few have a snapshot: {:?}",
                 self.snapshots

@@ -101,7 +101,7 @@ impl Sight {
             opened: replica.leads(),
             change,
             snapshot: replica.snapshots().last().map(|base| base.index),
-            told: replica.has_told_heir().then(|| replica.promised()),
+            told: replica.has_sent_take_over().then(|| replica.promised()),
         }
     }
 

@@ -202,7 +202,7 @@ impl Small {
         match action {
             Action::Deliver { from, to } => {
                 let msg = self.links[from * count + to].pop_front().expect("offered only if there is one");
-                let from = self.members[from].replica.voice();
+                let from = self.members[from].replica.member_id();
                 let member = &mut self.members[to];
                 member.replica.on_message(member.now, from, msg);
                 self.carry_out(to)
@@ -379,7 +379,7 @@ impl Small {
                     if let Some(other) = self.leaders.insert(epoch, me).filter(|&other| other != me) {
                         return Err(format!("{me} and {other} both lead epoch {epoch}"));
                     }
-                    if !member.replica.config().is_voter(member.replica.voice()) {
+                    if !member.replica.config().is_voter(member.replica.member_id()) {
                         return Err(format!("{me} leads epoch {epoch} and is no voter"));
                     }
                 }

@@ -13,7 +13,7 @@ use quorate_base::{
     Rng, Role,
 };
 use quorate_journal::parcel::Base;
-use quorate_replica::{Append, Copied, Hello, LastEntry, LogPoint, Msg, Standing, Vote, Word};
+use quorate_replica::{Append, Hello, LastEntry, LogPoint, LogReport, Msg, SlotReport, Standing, Vote};
 
 use crate::faults::{Fault, Swarm};
 use crate::impostors::Talks;
@@ -196,7 +196,7 @@ fn speak(dice: &mut Rng, me: MemberId, promised: Epoch, last: Index) -> Msg {
         4 => Msg::Voted {
             epoch,
             granted,
-            word: Word { last_entry, asked: Some((index, Copied::Absent)), ..Word::default() },
+            report: LogReport { last_entry, slot: Some((index, SlotReport::Absent)), ..LogReport::default() },
         },
         5 | 6 => Msg::Append(Append {
             epoch,

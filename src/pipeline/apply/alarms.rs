@@ -6,7 +6,7 @@ use super::Apply;
 
 impl Apply {
     /// Called when all known batches are applied, so that a start does not log old alarms again.
-    pub(super) fn tell_alarms(&mut self) {
+    pub(super) fn log_alarms(&mut self) {
         let kv = self.machine.kv();
         if *kv.alarms() == self.alarms {
             return;
@@ -16,13 +16,13 @@ impl Apply {
             let (bytes, quota) = kv.filling();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
-                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and what adds data \
-                     is refused. Delete keys or compact their history (`etcdctl compact REVISION`), or start a node \
-                     with a larger quota; then `etcdctl alarm disarm`"
+                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and requests \
+                     that add data are refused. Delete keys or compact their history (`etcdctl compact REVISION`), or \
+                     start a node with a larger quota; then `etcdctl alarm disarm`"
                 ),
                 _ => tracing::error!(
-                    "alarm CORRUPT of member {member:x}: no key is changed any more. Compare the members (`etcdctl endpoint \
-                     hashkv --cluster`), replace the one that differs, then `etcdctl alarm disarm`"
+                    "alarm CORRUPT of member {member:x}: changes of keys are refused. Compare the members (`etcdctl \
+                     endpoint hashkv --cluster`), replace the one that differs, then `etcdctl alarm disarm`"
                 ),
             }
         }

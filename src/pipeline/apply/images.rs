@@ -16,14 +16,14 @@ pub(super) struct Replay {
     upto: Index,
     /// Bytes applied since the last snapshot in it, and how many of them are worth another snapshot.
     bytes: u64,
-    much: u64,
+    threshold: u64,
 }
 
 impl Apply {
     /// At the start, this node's log ends at `upto`. A node that is killed repeatedly would replay the same log each time until
-    /// the cluster makes its next snapshot. So a node that has replayed more than `much` bytes makes a snapshot of its own.
-    pub fn expect(&mut self, upto: Index, much: u64) {
-        self.replay = Replay { upto, bytes: 0, much };
+    /// the cluster makes its next snapshot. So a node that has replayed more than `threshold` bytes makes a snapshot of its own.
+    pub fn expect(&mut self, upto: Index, threshold: u64) {
+        self.replay = Replay { upto, bytes: 0, threshold };
     }
 
     /// Whether this batch ends the replay, and the replay was long enough that a snapshot pays off after a few starts.
@@ -34,7 +34,7 @@ impl Apply {
         let length = batch.block().padded().len() as u64;
         self.replay.bytes = if batch.has(flag::SNAPSHOT) { 0 } else { self.replay.bytes + length };
         batch.index() == self.replay.upto
-            && self.replay.bytes > self.replay.much.max(self.machine.weigh() / 4)
+            && self.replay.bytes > self.replay.threshold.max(self.machine.weigh() / 4)
     }
 
     /// When the next step of the current snapshot is due. It waits for a replay: clients wait for a start, but not for a
@@ -50,7 +50,7 @@ impl Apply {
             && self.lanes.order.0.room() > 4
             && let Some(work) = saving.step(now)
         {
-            self.tell(ApplyOut::Store(work));
+            self.notify_order(ApplyOut::Store(work));
         }
     }
 
@@ -58,10 +58,10 @@ impl Apply {
         let Some(saving) = self.saving.take_if(|saving| saving.base().index == index) else { return };
         if verified {
             let (base, length) = (saving.base(), saving.length());
-            self.tell(ApplyOut::Snapshot { base, length });
+            self.notify_order(ApplyOut::Snapshot { base, length });
         } else {
             tracing::error!(%index, "a snapshot could not be written and read back; it is dropped, the log stays");
-            self.tell(ApplyOut::SnapshotLost { index });
+            self.notify_order(ApplyOut::SnapshotLost { index });
         }
     }
 
@@ -73,7 +73,7 @@ impl Apply {
 
     fn read_on(&mut self) {
         while let Some(work) = self.loading.as_mut().and_then(Loading::read) {
-            self.tell(ApplyOut::Store(work));
+            self.notify_order(ApplyOut::Store(work));
         }
     }
 
@@ -83,27 +83,27 @@ impl Apply {
         };
         match loading.take(offset, block) {
             Ok(None) => self.read_on(),
-            Ok(Some(machine)) => self.take_over(*machine),
+            Ok(Some(machine)) => self.replace_state(*machine),
             Err(why) => {
-                let loading = self.loading.take().expect("just used");
+                let loading = self.loading.take().expect("checked above");
                 let (base, foreign) = (loading.base(), loading.is_foreign());
                 // Try again: the fault may have been in the reading.
                 self.loading = loading.again();
                 match self.loading {
                     Some(_) => self.read_on(),
-                    None => self.tell(ApplyOut::LoadFailed { base, why, foreign }),
+                    None => self.notify_order(ApplyOut::LoadFailed { base, why, foreign }),
                 }
             }
         }
     }
 
     /// Replaces the state by the loaded one, unless the current state is newer.
-    fn take_over(&mut self, mut machine: Machine) {
+    fn replace_state(&mut self, mut machine: Machine) {
         machine.succeed(&self.machine);
-        let base = self.loading.take().expect("it has made this machine").base();
+        let base = self.loading.take().expect("the loader produced this machine").base();
         tracing::info!(index = %base.index, "the state is loaded from its snapshot");
         if !self.stateless && base.index <= self.applied {
-            return self.tell(ApplyOut::Loaded { base, applied: self.applied });
+            return self.notify_order(ApplyOut::Loaded { base, applied: self.applied });
         }
         self.machine = machine;
         self.restart_read();
@@ -115,9 +115,9 @@ impl Apply {
             self.applied = base.index.next();
         }
         if let Some(saving) = self.saving.take() {
-            self.tell(ApplyOut::SnapshotLost { index: saving.base().index });
+            self.notify_order(ApplyOut::SnapshotLost { index: saving.base().index });
         }
-        self.tell_level();
+        self.announce_level();
         self.ticks = self.ticks.max(base.ticks);
         self.machine.lead(self.ticks);
         // The snapshot has the effects of all commands that these lanes had in the log below it.
@@ -128,9 +128,9 @@ impl Apply {
             self.reads_after[usize::from(lane)].reach(upto);
             self.jumped.push((lane, upto + 1));
         }
-        self.tell(ApplyOut::Loaded { base, applied: base.index });
+        self.notify_order(ApplyOut::Loaded { base, applied: base.index });
         // Order keeps commands until it is told that they are applied, and the next batch may take long to come.
         let (own, size) = (std::mem::take(&mut self.own), self.machine.weigh());
-        self.tell(ApplyOut::Applied { index: base.index, own, size });
+        self.notify_order(ApplyOut::Applied { index: base.index, own, size });
     }
 }

@@ -105,7 +105,7 @@ impl Apply {
             return false;
         }
         for lane in 0..self.lanes.edges.len() {
-            if !self.answer_ripe(lane) {
+            if !self.answer_ready(lane) {
                 return false;
             }
             while self.reads.owed[lane] > 0 {
@@ -129,13 +129,13 @@ impl Apply {
     }
 
     /// Answers the reads whose write is applied. Returns false if some are left: they come before any other command.
-    pub(super) fn answer_ripe(&mut self, lane: usize) -> bool {
-        while self.reads_after[lane].is_ripe() {
+    pub(super) fn answer_ready(&mut self, lane: usize) -> bool {
+        while self.reads_after[lane].is_ready() {
             if self.reads.parcel.is_some() || self.lanes.edges[lane].0.room() <= 1 {
                 return false;
             }
-            let ripe = self.reads_after[lane].ripe().expect("just seen");
-            if !self.answer(ripe) {
+            let take_ready = self.reads_after[lane].take_ready().expect("checked above");
+            if !self.answer(take_ready) {
                 return false;
             }
         }
@@ -194,7 +194,7 @@ impl Apply {
                 self.send_answers(reads.lane);
             }
             if at.is_multiple_of(KEYS_AHEAD) && self.reads.mark.at.is_none() {
-                self.foresee_reads(&reads, at);
+                self.prefetch_reads(&reads, at);
             }
             let (item, begin) = (reads.items[at], begin(&reads, at));
             let query = &reads.queries[begin..item.end as usize];
@@ -242,7 +242,7 @@ impl Apply {
 
     /// Whether there are reads that must be answered before another command is applied.
     pub(super) fn must_answer(&self) -> bool {
-        self.reads.parcel.is_some() || self.reads_after.iter().any(ReadsAfter::is_ripe)
+        self.reads.parcel.is_some() || self.reads_after.iter().any(ReadsAfter::is_ready)
     }
 
     /// The state was replaced: a partial answer starts over.
@@ -260,7 +260,7 @@ impl Apply {
     }
 
     /// Prefetches what the next few reads need.
-    fn foresee_reads(&mut self, reads: &Reads, at: usize) {
+    fn prefetch_reads(&mut self, reads: &Reads, at: usize) {
         let group = &reads.items[at..reads.items.len().min(at + KEYS_AHEAD)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
             let mut queries = [&[][..]; KEYS_AHEAD];

@@ -233,7 +233,7 @@ fn parts_of_a_batch_wait_for_room() {
     let mut told = Vec::new();
     for turn in 0..10 {
         let deadline = world.apply.turn(Nanos(0)).deadline;
-        assert!(turn > 0 || deadline < Nanos::from_millis(1), "nobody rings when there is room");
+        assert!(turn > 0 || deadline < Nanos::from_millis(1), "free room rings no bell");
         told.extend(world.told());
     }
     assert_eq!(world.apply.turn(Nanos(0)).deadline, Nanos::MAX);
@@ -275,7 +275,7 @@ fn touches_of_sessions_that_are_not_applied_yet_wait() {
 /// decided. It once counted from the time of its old state, and every session ended in the first second of its epoch. A node that
 /// had led before even continued with its own old clock.
 #[test]
-fn a_reign_counts_from_its_first_batch() {
+fn leadership_counts_from_the_opening_batch() {
     let mut world = World::new();
     let ends = |world: &World| world.apply.machine().tree().session_ends().collect::<Vec<_>>();
     world.order.0.send(ApplyIn::Leading(Some(Epoch(2))));
@@ -296,7 +296,7 @@ fn a_reign_counts_from_its_first_batch() {
     while let Some(parcel) = world.order.1.take() {
         due += usize::from(matches!(parcel, ApplyOut::Due { .. }));
     }
-    assert_eq!(due, 0, "nobody was to end");
+    assert_eq!(due, 0, "no session was due to expire");
 }
 
 /// The clock is read every ten milliseconds. A sign of life once counted from the last reading, so its session ended up to ten

@@ -17,7 +17,7 @@ use list::Listing;
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, Origin, work};
 use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, place};
-use quorate_observe::Seldom;
+use quorate_observe::Throttle;
 use unsent::Unsent;
 
 use crate::edge::counters::Counters;
@@ -104,7 +104,7 @@ pub(super) struct Connections {
     /// Connections where something waits for a send in flight.
     behind: usize,
     unsent: Unsent,
-    seldom: Seldom<&'static str>,
+    throttle: Throttle<(&'static str, IpAddr)>,
     /// All work so far, in the unit of `quorate_base::work`, and the amount at which this turn has used its budget.
     pub(super) work: usize,
     turn_end: usize,
@@ -142,7 +142,7 @@ impl Connections {
             sends_under_way: 0,
             behind: 0,
             unsent: Unsent::new(limits.out_all_bytes, limits.connections),
-            seldom: Seldom::default(),
+            throttle: Throttle::default(),
             work: 0,
             turn_end: work::TURN,
             longest: (Nanos(0), 0, ConnId { slot: 0, generation: 0 }),
@@ -152,18 +152,20 @@ impl Connections {
     pub(super) fn begin_turn(&mut self, now: Nanos) {
         self.now = now;
         self.turn_end = self.work + work::TURN;
-        self.seldom.due(now, |text, left_out| tracing::warn!("{left_out} more like it in a minute: {text}"));
+        self.throttle.due(now, |text, suppressed| {
+            tracing::warn!("{suppressed} similar events in the last minute: {text}")
+        });
     }
 
     /// Counts one more step of work. Returns false if the turn has done enough.
     pub(super) fn step(&mut self, bytes: usize) -> bool {
-        let has_time = !self.is_tired();
+        let has_time = !self.is_budget_spent();
         self.work += work::CALL + bytes;
         has_time
     }
 
     /// Whether this turn has passed on as much to sessions as a turn may.
-    pub(super) fn is_tired(&self) -> bool {
+    pub(super) fn is_budget_spent(&self) -> bool {
         self.work >= self.turn_end
     }
 
@@ -223,7 +225,7 @@ impl Connections {
         if self.slots.len() <= slot {
             self.slots.resize_with(slot + 1, || None);
         }
-        assert!(self.slots[slot].is_none(), "the network gave slot {slot} twice");
+        assert!(self.slots[slot].is_none(), "the network assigned slot {slot} twice");
         // A door may refuse a client at once. `with` skips connections that are closing, so this one is scheduled here.
         let is_leaving = link.closing.is_some();
         self.slots[slot] = Some(Connection {
@@ -320,7 +322,7 @@ impl Connections {
             connection.alarm_queued = self.now;
             self.alarms.push(Reverse((self.now, conn)));
         }
-        self.weigh(conn);
+        self.update_unsent(conn);
         !(self.dirty.is_empty() && self.retry.is_empty()) || self.deadline() <= self.now
     }
 
@@ -332,7 +334,7 @@ impl Connections {
     /// Sends all output that waits for each connection, in one send.
     pub(super) fn flush(&mut self, doors: &mut Doors, net: &mut impl Net) {
         for (conn, why) in std::mem::take(&mut self.pending.late) {
-            self.tell_late(conn, why);
+            self.log_timeout(conn, why);
         }
         for (conn, why) in std::mem::take(&mut self.pending.evicted) {
             self.with(conn, |_, cx| cx.hang_up(why));
@@ -360,8 +362,8 @@ impl Connections {
             }
             net.send(conn, buffer);
         }
-        self.look_behind(conn);
-        self.weigh(conn);
+        self.note_pending_output(conn);
+        self.update_unsent(conn);
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.link.closing.is_some() {
             self.end_session(doors, conn);
@@ -378,7 +380,7 @@ impl Connections {
     }
 
     /// Notes whether something waits for a send in flight.
-    fn look_behind(&mut self, conn: ConnId) {
+    fn note_pending_output(&mut self, conn: ConnId) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let waits = connection.link.unsent() > 0
             || connection.link.closing.is_some()
@@ -434,7 +436,7 @@ impl Connections {
         if let Some(from) = self.sweeping {
             let end = self.slots.len().min(from + WALK);
             for slot in from..end {
-                self.look_for_stall(slot);
+                self.check_stall(slot);
             }
             self.sweeping = (end < self.slots.len()).then_some(end);
             if self.sweeping.is_none() {
@@ -445,7 +447,7 @@ impl Connections {
         self.telling.is_some() || self.sweeping.is_some()
     }
 
-    fn look_for_stall(&mut self, slot: usize) {
+    fn check_stall(&mut self, slot: usize) {
         let Some(connection) = &mut self.slots[slot] else { return };
         if connection.sending > 0 && self.now.since(connection.moved_at) >= self.limits.stall {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
@@ -456,7 +458,7 @@ impl Connections {
                 connection.is_dirty = true;
                 self.dirty.push(conn);
             }
-            self.complain(conn, "it has read nothing for ten minutes");
+            self.log_cut(conn, "it has read nothing for ten minutes");
         }
     }
 

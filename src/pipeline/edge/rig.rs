@@ -45,7 +45,7 @@ impl Net for Wire {
     }
 
     fn dial(&mut self, _: u64, _: SocketAddr) {
-        unreachable!("edges dial nobody");
+        unreachable!("an edge never dials");
     }
 
     fn send_datagrams(&mut self, by: Listener, all: &Datagrams) {
@@ -147,7 +147,7 @@ impl Rig {
             outcomes.replies.extend_from_slice(&effects.reply);
             outcomes.items.push((sequence, outcomes.replies.len() as u32));
             self.behind.reach(sequence);
-            while let Some(reads) = self.behind.ripe() {
+            while let Some(reads) = self.behind.take_ready() {
                 let next = Outcomes { index: stamp.index, ..Outcomes::default() };
                 let mut outcomes = std::mem::replace(&mut outcomes, next);
                 outcomes.changes = Arc::new(std::mem::take(&mut changes));
@@ -184,7 +184,7 @@ impl Rig {
     /// Answers reads that waited for writes which are now applied.
     pub fn catch_up(&mut self, machine: &Machine, upto: u64) {
         self.behind.reach(upto);
-        while let Some(reads) = self.behind.ripe() {
+        while let Some(reads) = self.behind.take_ready() {
             self.answer(machine, &reads);
         }
     }

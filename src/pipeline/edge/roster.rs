@@ -56,7 +56,7 @@ pub struct Roster {
     errands: Mutex<Vec<Errand>>,
 }
 
-const SOUND: &str = "nobody panics with it";
+const SOUND: &str = "the lock is not poisoned";
 
 impl Roster {
     /// Requests a list, which the lane's loop makes in its next turns. The caller has to wake the loop, and only one caller may

@@ -214,7 +214,7 @@ fn outcomes_for_closed_connections_return_their_permits() {
 }
 
 #[test]
-fn what_no_outcome_tells_is_unknown() {
+fn a_write_without_an_outcome_has_an_unknown_result() {
     let mut w = World::new(Bounds::default(), Limits::default());
     w.client(0);
     (0..4).for_each(|n| w.bytes(0, &frame(Ask::Write, n, &put(b"x"))));
@@ -372,7 +372,7 @@ fn too_many_connections_are_turned_away() {
 
 /// The door refuses a client while it accepts it. Such a connection once stayed open for ever, without being served.
 #[test]
-fn whom_the_door_refuses_at_once_is_hung_up_on() {
+fn a_connection_that_the_door_refuses_is_closed() {
     let mut w = World::new(Bounds::default(), Limits::default());
     let origin = Origin::new(NodeId(1), 2, BootCount(7));
     let config = zk::Config { per_address_max: 1, ..zk::Config::default() };
@@ -451,7 +451,7 @@ fn answer_at_once(w: &mut World, slot: u32, answers: usize, bytes: usize) {
 }
 
 #[test]
-fn who_does_not_read_is_cut_when_others_need_the_room() {
+fn a_client_that_does_not_read_is_cut_when_memory_is_short() {
     let mut w = World::new(Bounds::default(), Limits { out_all_bytes: 10_000, ..Limits::default() });
     (0..4).for_each(|slot| w.client(slot));
     for (slot, bytes) in [(0, 2_500), (1, 5_000), (2, 1_000)] {
@@ -462,7 +462,7 @@ fn who_does_not_read_is_cut_when_others_need_the_room() {
     // A client that has just been answered may still be reading, however long the answer is.
     answer_at_once(&mut w, 3, 1, 6_000);
     w.turn();
-    assert_eq!(w.net.closed, [1], "the largest of those of whom nothing goes out");
+    assert_eq!(w.net.closed, [1], "the largest client that does not read");
     let counters = w.edge.counters();
     assert_eq!((counters.cut_crowded.read(), w.gauges().0), (1, 3));
     w.deliver();
@@ -471,7 +471,7 @@ fn who_does_not_read_is_cut_when_others_need_the_room() {
 }
 
 #[test]
-fn whose_request_does_not_end_is_cut_when_others_need_the_room() {
+fn an_incomplete_request_is_cut_when_memory_is_short() {
     let mut w = World::new(Bounds::default(), Limits { out_all_bytes: 10_000, ..Limits::default() });
     (0..3).for_each(|slot| w.client(slot));
     let whole = frame(Ask::Write, 1, &vec![0; 20_000]);

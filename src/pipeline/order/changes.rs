@@ -9,6 +9,7 @@ use quorate_base::{
 use quorate_replica::{Msg, Progress, Refusal};
 
 use super::Order;
+use super::announced::members;
 use crate::parcel::EdgeOut;
 
 /// How long the leader waits for conditions that take only a moment: a learner that reports to be ready may still lack its last
@@ -17,7 +18,7 @@ const MOMENT: Nanos = Nanos(1_000_000_000);
 
 /// The client or the node that waits for the verdict.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Asker {
+pub(super) enum Requester {
     /// A client of this node: its edge identifies the request by this tag.
     Client { lane: u8, tag: u64 },
     /// A client of another node, which identifies the request by this id.
@@ -25,8 +26,8 @@ pub(super) enum Asker {
 }
 
 #[derive(Debug)]
-pub(super) struct Asked {
-    by: Asker,
+pub(super) struct Request {
+    by: Requester,
     since: Nanos,
     until: Nanos,
     stage: Stage,
@@ -46,50 +47,50 @@ enum Stage {
 }
 
 impl Order {
-    pub(super) fn take_change(&mut self, now: Nanos, by: Asker, change: MemberChange) {
+    pub(super) fn take_change(&mut self, now: Nanos, by: Requester, change: MemberChange) {
         let until = now.plus(self.limits.read_patience);
-        self.changes.push(Asked { by, since: now, until, stage: Stage::New(change) });
+        self.changes.push(Request { by, since: now, until, stage: Stage::New(change) });
     }
 
     /// The leader has answered a request.
     pub(super) fn on_changed(&mut self, id: u64, verdict: Verdict) {
-        let is_it = |asked: &Asked| matches!(asked.stage, Stage::Sent { id: sent, .. } if sent == id);
+        let is_it = |request: &Request| matches!(request.stage, Stage::Sent { id: sent, .. } if sent == id);
         if let Some(at) = self.changes.iter().position(is_it) {
-            let asked = self.changes.swap_remove(at);
-            self.answer_change(asked.by, verdict);
+            let request = self.changes.swap_remove(at);
+            self.answer_change(request.by, verdict);
         }
     }
 
-    pub(super) fn go_on_with_changes(&mut self, now: Nanos, wall_ms: u64) {
-        for mut asked in mem::take(&mut self.changes) {
-            let verdict = self.go_on(now, wall_ms, &mut asked.stage);
+    pub(super) fn advance_changes(&mut self, now: Nanos, wall_ms: u64) {
+        for mut request in mem::take(&mut self.changes) {
+            let verdict = self.advance(now, wall_ms, &mut request.stage);
             let passes = matches!(verdict, Some(Verdict::Lags | Verdict::Busy));
-            let verdict = verdict.filter(|_| !passes || now.since(asked.since) >= MOMENT);
-            match verdict.or((now >= asked.until).then_some(Verdict::Unknown)) {
-                Some(verdict) => self.answer_change(asked.by, verdict),
-                None => self.changes.push(asked),
+            let verdict = verdict.filter(|_| !passes || now.since(request.since) >= MOMENT);
+            match verdict.or((now >= request.until).then_some(Verdict::Unknown)) {
+                Some(verdict) => self.answer_change(request.by, verdict),
+                None => self.changes.push(request),
             }
         }
     }
 
-    fn answer_change(&mut self, by: Asker, verdict: Verdict) {
+    fn answer_change(&mut self, by: Requester, verdict: Verdict) {
         match by {
-            Asker::Client { lane, tag } => {
+            Requester::Client { lane, tag } => {
                 self.lanes.edges[usize::from(lane)].tx.post(EdgeOut::Changed { tag, verdict })
             }
-            Asker::Node { node, id } => self.outbox.push((node, Msg::Changed { id, verdict })),
+            Requester::Node { node, id } => self.outbox.push((node, Msg::Changed { id, verdict })),
         }
     }
 
     /// Takes the next step, if possible. Returns a verdict when the request is finished.
-    fn go_on(&mut self, now: Nanos, wall_ms: u64, stage: &mut Stage) -> Option<Verdict> {
+    fn advance(&mut self, now: Nanos, wall_ms: u64, stage: &mut Stage) -> Option<Verdict> {
         match stage {
             Stage::New(change) => match self.replica.leader() {
                 Some(leader) if leader == self.replica.me() => match self.begin(now, wall_ms, change) {
                     Ok(next) => *stage = next,
                     Err(verdict) => return verdict,
                 },
-                Some(leader) if self.is_member => {
+                Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.number(), change.clone());
                     let gone = match change {
                         MemberChange::Remove { node } => self.replica.config().member(node).map(|m| m.id),
@@ -120,7 +121,7 @@ impl Order {
 
     /// Leader: if it will have no vote, it first hands leadership to a node that will. If it removed itself instead, the others
     /// would have to detect that there is no leader.
-    fn makes_way(&mut self, now: Nanos, to: &[Seat]) -> bool {
+    fn transfer_if_leaving(&mut self, now: Nanos, to: &[Seat]) -> bool {
         let votes = |id: NodeId| to.iter().any(|seat| seat.node == id && seat.votes);
         let heir = self.replica.best_heir().filter(|heir| !votes(self.replica.me()) && votes(*heir));
         heir.is_some_and(|heir| self.replica.transfer(now, heir).is_ok())
@@ -129,8 +130,8 @@ impl Order {
     /// Leader: begins the change, or returns why it cannot. `Err(None)`: it has to try again later.
     fn begin(&mut self, now: Nanos, wall_ms: u64, change: &MemberChange) -> Result<Stage, Option<Verdict>> {
         if let MemberChange::Become { from, to } = change
-            && *from == self.members()
-            && self.makes_way(now, to)
+            && *from == members(self.replica.config())
+            && self.transfer_if_leaving(now, to)
         {
             return Err(None); // It is sent on to the next leader.
         }
@@ -140,7 +141,7 @@ impl Order {
             config.members().iter().any(|m| m.address == address && Some(m.id) != change.node())
         };
         let steps = match (change.clone(), member) {
-            (MemberChange::Become { from, .. }, _) if from != self.members() => {
+            (MemberChange::Become { from, .. }, _) if from != members(self.replica.config()) => {
                 return Err(Some(Verdict::Outdated));
             }
             (MemberChange::Become { to, .. }, _) => match steps_to(config, &to, self.replica.me()) {

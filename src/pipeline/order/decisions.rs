@@ -1,60 +1,50 @@
-//! Carries out what the replica decides, feeds `apply` from the log, recycles the log, and compares replicas.
+//! Carries out the replica's effects, and the upkeep at the end of each turn: informs other stages and recycles the log.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId, Origin, PAGE, Role, Step};
+use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::parcel::StoreIn;
-use quorate_journal::{Batch, BatchHead, flag};
-use quorate_observe::{Published, Trace};
-use quorate_realms::core;
-use quorate_replica::{self as replica, Effect, Msg};
-use quorate_state::{Envelope, RealmId};
+use quorate_observe::Published;
+use quorate_replica::{Effect, Msg};
 
 use crate::order::digests::Verdict;
-use crate::order::{FOR_APPLY, Order, OrderLimits, Piece, StageSpans};
-use crate::parcel::{Answer, ApplyIn, EdgeOut, Member, Standing};
+use crate::order::{Order, OrderLimits};
+use crate::parcel::{Answer, ApplyIn, EdgeOut};
 use crate::peer::{PeerIn, Roll};
-
-/// Log reads in flight for apply at a time. Together they are half of what is read ahead.
-const FETCHES: usize = 8;
-/// The least time between two commit points that the store is told.
-const NOTE_EVERY: Nanos = Nanos(100_000_000);
 
 impl Order {
     /// Whether the log accepts only batches that ask for a snapshot.
     pub fn is_full(&self) -> bool {
-        self.full
+        self.space.is_log_full()
     }
 
     pub fn latencies(&self) -> [(&'static str, Published); 3] {
-        let StageSpans { commit, disk, apply } = &self.spans;
-        [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, spans)| (name, spans.published()))
+        self.timings.latencies()
     }
 
     /// Whether no node waits for the messages that the last turn gave to the peers.
-    pub fn says_only_news(&self) -> bool {
-        self.only_news
+    pub fn sent_only_commit_notices(&self) -> bool {
+        self.only_commit_notices
     }
 
     /// Sets the key of this node's data directory.
     pub fn note_key(&mut self, key: Fingerprint) {
-        self.replica.note_key(self.replica.voice(), key);
+        self.replica.note_key(self.replica.member_id(), key);
     }
 
     pub(super) fn on_hello(
         &mut self,
         now: Nanos,
         from: MemberId,
-        standing: replica::Standing,
+        standing: quorate_replica::Standing,
         key: Option<Fingerprint>,
     ) {
         key.into_iter().for_each(|key| self.replica.note_key(from, key));
         if let Err(why) = self.replica.on_hello(from, standing)
-            && let Some(more) = self.repeats.say(now, "hello", from.id)
+            && let Some(more) = self.throttle.event(now, "hello", from.id)
         {
-            tracing::error!(more, "not listened to: {why}");
+            tracing::error!(more, "ignoring a peer: {why}");
         }
     }
 
@@ -72,8 +62,7 @@ impl Order {
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
                 Effect::Store(work) => {
                     if let StoreIn::Append { batch, .. } = &work {
-                        self.spans.disk.begin(batch.index().0, now);
-                        self.traces.begin(now, trace(batch, self.replica.is_leader()));
+                        self.timings.on_appended(now, batch, self.replica.is_leader());
                     }
                     self.lanes.store.0.post(work);
                 }
@@ -88,7 +77,7 @@ impl Order {
                 Effect::ReadFailed { id } => self.reads.failed(id),
                 Effect::Load { base, length } => {
                     self.snapshots.add(base.index, length);
-                    self.loading = true;
+                    self.feed.set_loading(true);
                     self.lanes.apply.0.post(ApplyIn::Load { base, length });
                 }
                 Effect::Rebased { base, old } => self.snapshots.on_rebased(base, old),
@@ -110,22 +99,21 @@ impl Order {
 
     /// The state of a new member is empty, and clients must not take it for the cluster's. Its local reads wait until it has
     /// applied all that was decided when it first heard from a leader.
-    fn meet_leader(&mut self) {
-        if !std::mem::replace(&mut self.knows, true) {
+    fn open_local_reads(&mut self) {
+        if self.announced.open_local_reads() {
             let index = self.replica.decided().max(Index(1));
             self.lanes.apply.0.post(ApplyIn::OpenAt(index));
         }
     }
 
     pub(super) fn on_leading(&mut self, now: Nanos, epoch: Epoch) {
-        self.meet_leader();
+        self.open_local_reads();
         tracing::info!(node = %self.replica.me(), %epoch, "leading");
         self.queue.clear();
-        self.next.clear();
-        self.snapshots.asked = false;
-        self.proposed_level = self.level;
-        self.look_at = now;
-        self.spans.commit.forget();
+        self.snapshots.end_request();
+        self.level.begin_epoch();
+        self.check_at = now;
+        self.timings.on_leader_change();
         self.lanes.apply.0.post(ApplyIn::Leading(Some(epoch)));
         self.lanes.apply.0.post(ApplyIn::Clock { at: now, ticks: self.replica.cluster_time(now) });
         self.resubmit();
@@ -133,147 +121,59 @@ impl Order {
 
     pub(super) fn on_following(&mut self, leader: Option<NodeId>) {
         self.queue.clear();
-        self.next.clear();
-        self.spans.commit.forget();
+        self.timings.on_leader_change();
         self.lanes.apply.0.post(ApplyIn::Leading(None));
         if let Some(leader) = leader {
             tracing::info!(node = %self.replica.me(), %leader, epoch = %self.replica.promised(), "following");
-            self.meet_leader();
+            self.open_local_reads();
             self.resubmit();
         }
-    }
-
-    /// Hands decided batches to apply, from memory or, after a restart or for a long lag, from the disk.
-    pub(super) fn feed_apply(&mut self, now: Nanos) {
-        let last = self.replica.last();
-        let commit = if planted::is(Bug::ApplyUncommitted) { last } else { self.replica.commit() };
-        self.sated = false;
-        while self.fed < commit && !self.loading && self.lanes.apply.0.room() > 8 {
-            let from = self.fed.next();
-            let upto = commit.0.min(self.fed.0 + self.limits.feed as u64);
-            let batches: Vec<Batch> =
-                (from.0..=upto).map_while(|index| self.replica.batch(Index(index)).cloned()).collect();
-            if batches.is_empty() {
-                self.read_ahead(commit);
-                break;
-            }
-            for batch in &batches {
-                self.spans.apply.begin(batch.index().0, now);
-                if batch.has(flag::SNAPSHOT) {
-                    self.snapshots.on_due(batch.index(), self.replica.log().bytes_above(batch.index()));
-                }
-            }
-            self.fed = Index(self.fed.0 + batches.len() as u64);
-            self.lanes.apply.0.post(ApplyIn::Committed(batches));
-        }
-        self.replica.evict(self.fed);
-    }
-
-    /// Reads ahead in the log for apply, several pieces at a time: if they were read one by one, the disk would be idle in
-    /// between. Batches that did not come, since something was damaged or cut, are asked for again when no read is in flight any
-    /// more.
-    fn read_ahead(&mut self, commit: Index) {
-        self.asked = if self.fetches == 0 { self.fed } else { self.asked.max(self.fed) };
-        let log = self.replica.log();
-        let length =
-            |index| log.head(index).map_or(PAGE, |head| (head.length as usize).next_multiple_of(PAGE));
-        let missing = |index| {
-            index > log.base().index
-                && log.batch(index).is_none()
-                && !log.is_unknown(index)
-                && index <= commit
-        };
-        let piece = self.limits.feed_bytes / (2 * FETCHES);
-        let mut ahead = log.bytes(self.applied, self.asked);
-        while self.fetches < FETCHES && ahead < self.limits.feed_bytes && missing(self.asked.next()) {
-            let (from, mut bytes) = (self.asked.next(), 0);
-            while missing(self.asked.next()) && (bytes == 0 || bytes + length(self.asked.next()) <= piece) {
-                self.asked = self.asked.next();
-                bytes += length(self.asked);
-            }
-            ahead += bytes;
-            self.fetches += 1;
-            self.lanes.store.0.post(StoreIn::Fetch { ticket: FOR_APPLY, from, bytes });
-        }
-        self.sated = ahead >= self.limits.feed_bytes;
     }
 
     /// The store records the commit point with its next write, so that this node knows it after a restart, also without a
     /// leader. It is told every 100 ms at most, not for every batch.
     fn note_commit(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.lasting_commit()
-            && commit > self.noted.0
-            && now.since(self.noted.1) >= NOTE_EVERY
+            && self.announced.update_commit(now, commit)
         {
-            self.noted = (commit, now);
             self.lanes.store.0.post(StoreIn::Decided(commit));
         }
     }
 
-    pub(super) fn tend(&mut self, now: Nanos) {
+    pub(super) fn maintain(&mut self, now: Nanos) {
         self.note_commit(now);
-        let serving = self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.serving);
-        if serving != self.serving {
-            self.serving = serving;
-            self.tell_edges(|| EdgeOut::Serving(serving));
+        let serving =
+            self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.announced.is_serving());
+        if self.announced.update_serving(serving) {
+            self.notify_edges(|| EdgeOut::Serving(serving));
         }
-        self.standing.pulse.heard.set(self.replica.heard().0);
-        self.standing.pulse.followers.set(self.replica.peers_up() as u64);
-        let told = (self.replica.leader(), self.replica.promised(), self.level, self.greeted);
-        if self.told.as_ref() != Some(&told) {
-            self.told = Some(told);
-            self.standing = Arc::new(self.look_around());
-            let standing = self.standing.clone();
-            self.tell_edges(|| EdgeOut::Standing(standing.clone()));
+        if let Some(standing) = self.announced.update_standing(&self.replica, self.level.current()) {
+            self.notify_edges(|| EdgeOut::Standing(standing.clone()));
             self.lanes.apply.0.post(ApplyIn::Standing(standing));
         }
-        self.replica.set_capacity(self.capacity());
-        if now >= self.look_at {
-            self.look_at = now.plus(Nanos::from_millis(10));
+        self.replica.set_capacity(self.space.capacity());
+        if now >= self.check_at {
+            self.check_at = now.plus(Nanos::from_millis(10));
             if self.replica.is_leader() {
-                self.weigh(now);
-                if self.full && !self.snapshots.asked && now >= self.way_at {
-                    self.make_way(now);
+                self.check_capacity(now);
+                if self.space.is_transfer_due(now) && !self.snapshots.is_requested() {
+                    self.transfer_if_full(now);
                 }
             }
         }
-        self.tell_lag(now);
+        self.warn_of_slow_disk(now);
         self.raise_level(now);
         let (behind, fetching) = self.snapshots.floors(&self.limits);
         self.replica.set_floor(behind, fetching);
         // If there is no room for more log, members that lag have to fetch a snapshot.
         let OrderLimits { keep, keep_bytes, .. } = self.limits;
-        let keep = if self.full { 0 } else { self.replica.log().last_within(keep, keep_bytes) };
+        let keep =
+            if self.space.is_log_full() { 0 } else { self.replica.log().last_within(keep, keep_bytes) };
         if !self.snapshots.is_rebasing()
-            && let Some(base) = self.replica.next_base(keep, !self.full)
+            && let Some(base) = self.replica.next_base(keep, !self.space.is_log_full())
         {
             self.replica.rebase(now, base);
             self.carry_out(now);
-        }
-    }
-
-    /// Leader: once all members run builds that know the next feature level, it is raised through the log. Until then every build
-    /// behaves as the oldest one does: so a cluster can be upgraded node by node, and downgraded if need be.
-    fn raise_level(&mut self, now: Nanos) {
-        self.replica.level = self.level;
-        let next = self.level + 1;
-        if self.proposed_level < next && self.replica.leads().is_some() && self.replica.all_know(next) {
-            self.proposed_level = next;
-            let envelope = Envelope {
-                realm: RealmId::Core as u8,
-                kind: core::RAISE,
-                feature: next, // Builds that do not know it stop here, with a message.
-                ..Envelope::default()
-            };
-            let mut commands = Vec::new();
-            envelope.write(&next.to_le_bytes(), &mut commands);
-            self.queue.push_back(Piece {
-                origin: Origin(0),
-                first: 0,
-                count: 1,
-                commands: Arc::new(commands),
-                came: now,
-            });
         }
     }
 
@@ -285,38 +185,14 @@ impl Order {
         }
     }
 
-    pub(super) fn tell_edges(&mut self, parcel: impl Fn() -> EdgeOut) {
+    pub(super) fn notify_edges(&mut self, parcel: impl Fn() -> EdgeOut) {
         self.lanes.edges.iter_mut().for_each(|edge| edge.tx.post(parcel()));
     }
 
-    /// The members of the current configuration. A learner that will vote as soon as it has caught up is shown as a voter.
-    pub(super) fn members(&self) -> Vec<Member> {
-        let planned = &self.replica.config().plan.steps;
-        let member = |member: &quorate_base::Member| Member {
-            node: member.id,
-            votes: member.role == Role::Voter || planned.contains(&Step::Voter { id: member.id }),
-            address: member.address.clone(),
-        };
-        self.replica.config().members().iter().map(member).collect()
-    }
-
-    fn look_around(&self) -> Standing {
-        Standing {
-            cluster: self.replica.cluster(),
-            me: self.replica.me(),
-            leader: self.replica.leader(),
-            epoch: self.replica.promised(),
-            level: self.level,
-            members: self.members(),
-            pulse: self.standing.pulse.clone(),
-        }
-    }
-
-    pub(super) fn greet_members(&mut self) {
-        if self.greeted == self.replica.met() {
+    pub(super) fn announce_members(&mut self) {
+        if !self.announced.update_config(self.replica.config_version()) {
             return;
         }
-        self.greeted = self.replica.met();
         let addresses = self.replica.contacts().into_iter().filter_map(|member| {
             let (id, address) = (member.id, &member.address);
             if !address.contains(':') {
@@ -334,9 +210,8 @@ impl Order {
         });
         let (roll, keys) = (Roll(self.replica.config().clone()), self.replica.keys());
         self.lanes.peer.0.post(PeerIn::Members { others, own, roll, keys });
-        let is_member = self.replica.config().names(self.replica.voice());
-        let was_member = std::mem::replace(&mut self.is_member, is_member);
-        if is_member && !was_member {
+        let is_member = self.replica.config().names(self.replica.member_id());
+        if self.announced.update_membership(is_member) {
             self.resubmit(); // The leader has ignored its commands so far. (Worlds with native clients, seed 42.)
         }
     }
@@ -347,8 +222,8 @@ impl Order {
             Verdict::Fine => {}
             Verdict::Differ => tracing::error!(%index, "replicas disagree about the state"),
             Verdict::Alone(others) => self.halt(format!(
-                "after batch {index} this replica's state differs from that of {others} others; it is quarantined. \
-                 Keep its data directory for analysis, wipe it and let the node join anew"
+                "after batch {index} this replica's state differs from that of {others} others; it is quarantined. Keep \
+                 its data directory for analysis, wipe it and let the node rejoin"
             )),
         }
     }
@@ -358,15 +233,9 @@ impl Order {
         if self.halted.is_none() {
             self.halted = Some(why);
             self.lanes.peer.0.post(PeerIn::Leave);
-            self.tell_edges(|| EdgeOut::Serving(false));
+            self.notify_edges(|| EdgeOut::Serving(false));
         }
     }
-}
-
-/// The trace of a batch that has just been appended.
-fn trace(batch: &Batch, leads: bool) -> Trace {
-    let &BatchHead { index, epoch, wall_ms, count, length, .. } = batch.head();
-    Trace { index, epoch, wall_ms, commands: count, bytes: length, leads, ..Trace::default() }
 }
 
 impl From<Result<(), quorate_replica::Refusal>> for Answer {
@@ -377,6 +246,3 @@ impl From<Result<(), quorate_replica::Refusal>> for Answer {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

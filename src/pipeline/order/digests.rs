@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_stands_alone_against_two_is_wrong() {
+    fn a_replica_that_differs_from_two_others_is_wrong() {
         let mut digests = Digests::default();
         let mut compare = |from, digest| digests.compare(NodeId(1), NodeId(from), Index(9), digest);
         assert_eq!(compare(2, 7), Verdict::Fine, "this node has not come so far");

@@ -13,7 +13,7 @@ impl Order {
     pub(super) fn load_next(&mut self) -> bool {
         let next = self.snapshots.next_to_load();
         if let Some((base, length)) = next {
-            self.loading = true;
+            self.feed.set_loading(true);
             self.lanes.apply.0.post(ApplyIn::Load { base, length });
         }
         next.is_some()
@@ -26,14 +26,14 @@ impl Order {
             self.lanes.store.0.post(StoreIn::SnapshotRemove { index: base.index });
         }
         if self.replica.is_starting() && self.load_next() {
-            return tracing::error!("{why}; an older one is loaded");
+            return tracing::error!("{why}; loading an older snapshot");
         }
-        tracing::error!("{why}; the state is made anew, or fetched from a peer");
+        tracing::error!("{why}; the state will be rebuilt from the log or fetched from a peer");
         if self.replica.is_starting() && self.replica.log().base().index.0 == 0 {
             self.replica.on_loaded(now, Base::default());
         } else {
             self.replica.on_load_failed(now, base.index, why);
         }
-        self.loading = self.replica.is_stateless();
+        self.feed.set_loading(self.replica.is_stateless());
     }
 }

@@ -4,31 +4,41 @@
 //! most. Commands from this node's edges are kept until they are applied here, and sent again to every new leader: `apply` drops
 //! duplicates by origin and sequence.
 
+mod announced;
 mod changes;
 mod commands;
 mod decisions;
 mod digests;
+mod feed;
+mod level;
 mod loading;
+mod queue;
 mod reads;
 mod room;
 mod snapshots;
 mod status;
+mod timings;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use changes::{Asked, Asker};
-use digests::Digests;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
-use quorate_base::{Epoch, Index, MemberId, Nanos, NodeId, Origin};
+use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
 use quorate_journal::parcel::{Base, StoreIn, StoreOut};
-use quorate_observe::{Repeats, Spans, Traces};
-use quorate_replica::{Effect, Met, Msg, PART, Replica};
-use reads::WaitingReads;
-use snapshots::Snapshots;
+use quorate_observe::Throttle;
+use quorate_replica::{Effect, Msg, PART, Replica};
 
+use self::announced::Announced;
+use self::changes::{Request, Requester};
+use self::digests::Digests;
+use self::feed::Feed;
+use self::level::Level;
+use self::queue::{Piece, Queue, Unapplied};
+use self::reads::WaitingReads;
+use self::room::Space;
+use self::snapshots::Snapshots;
+use self::timings::Timings;
 use crate::lane::{self, Rx, Tx};
 use crate::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
 use crate::peer::{PeerIn, PeerOut};
@@ -106,95 +116,47 @@ pub struct OrderLanes {
     pub asks: Rx<(u64, Ask)>,
 }
 
-/// A parcel of commands on its way into the log.
-#[derive(Clone, Debug)]
-struct Piece {
-    origin: Origin,
-    first: u64,
-    count: u32,
-    commands: Arc<Vec<u8>>,
-    /// When it reached this node's order stage.
-    came: Nanos,
-}
-
 /// The ticket of fetches for this node's own apply. For a peer, the ticket is the peer's id.
 const FOR_APPLY: u64 = 0;
 
+/// The order stage. It owns the node's [`Replica`] and connects it to the other stages.
 #[derive(Debug)]
 pub struct Order {
     replica: Replica,
     limits: OrderLimits,
     lanes: OrderLanes,
-    /// Leader: commands for the next batches, and the next sequence expected from each origin in this epoch.
-    queue: VecDeque<Piece>,
-    next: BTreeMap<Origin, u64>,
-    /// Own commands that are not applied yet, by lane.
-    unapplied: BTreeMap<u8, VecDeque<Piece>>,
+
+    // Pending requests.
+    queue: Queue,
+    unapplied: Unapplied,
     reads: WaitingReads,
-    fed: Index,
-    /// Apply is loading a snapshot: batches that it was given before are void, and it gets no more until the snapshot is loaded.
-    loading: bool,
-    applied: Index,
-    /// Log reads in flight for apply, the last index asked for, and whether the next read waits for progress of apply.
-    fetches: usize,
-    asked: Index,
-    sated: bool,
-    snapshots: Snapshots,
-    /// The store has no spare segment.
-    full: bool,
-    /// Leader: if there is still no spare segment by then, another node should lead.
-    way_at: Nanos,
-    /// The file system is full, although the data directory has not reached its bound.
-    crowded: bool,
-    /// This node has learned a commit point, so `apply` knows when it may answer local reads.
-    knows: bool,
-    /// The last commit point that the store was told, and when.
-    noted: (Index, Nanos),
-    /// Disk space, as measured by the drive.
-    volume: Arc<Volume>,
-    /// Bytes that a snapshot of the state would take.
-    size: u64,
-    /// Leader: the largest state that a majority has room for, and whether commands that add data are refused.
-    room: u64,
-    refuses: bool,
-    outbox: Vec<(NodeId, Msg)>,
-    /// Suppresses log lines that repeat.
-    repeats: Repeats<NodeId>,
-    /// This turn's messages to the peers only announce the commit point: everything else goes first.
-    only_news: bool,
-    /// A buffer for the replica's effects.
-    effects: Vec<Effect>,
-    /// The configurations for which the links were made.
-    greeted: Option<Met>,
-    /// What the edges were last told: leader, epoch, feature level, members.
-    told: Option<(Option<NodeId>, Epoch, u16, Option<Met>)>,
-    /// The same, as doors see it.
-    standing: Arc<Standing>,
-    /// The configuration names this node's disk.
-    is_member: bool,
     /// Operators' requests for a plan, which are answered when its last step is committed.
     planned: Vec<(u64, Index)>,
     /// Clients' requests to change the members or the leader.
-    changes: Vec<Asked>,
-    serving: bool,
-    /// When it next checks what no event reports.
-    look_at: Nanos,
-    /// The feature level in force, and the one that this epoch has proposed.
-    level: u16,
-    proposed_level: u16,
-    digests: Digests,
-    halted: Option<String>,
-    stopping: Option<Nanos>,
-    spans: StageSpans,
-    traces: Traces,
-}
+    changes: Vec<Request>,
 
-/// How long batches take from proposal to commit, on the way to the disk, and in `apply`.
-#[derive(Debug, Default)]
-struct StageSpans {
-    commit: Spans,
-    disk: Spans,
-    apply: Spans,
+    // The state machine and the disk.
+    feed: Feed,
+    level: Level,
+    digests: Digests,
+    snapshots: Snapshots,
+    space: Space,
+
+    // Output.
+    /// A buffer for the replica's effects.
+    effects: Vec<Effect>,
+    outbox: Vec<(NodeId, Msg)>,
+    /// This turn's messages to the peers only announce the commit point, so they are sent last.
+    only_commit_notices: bool,
+    announced: Announced,
+    timings: Timings,
+    throttle: Throttle<NodeId>,
+
+    /// The time of the next periodic check of timeouts and disk space.
+    check_at: Nanos,
+    halted: Option<String>,
+    /// The deadline of a shutdown in progress.
+    stopping: Option<Nanos>,
 }
 
 impl Order {
@@ -208,47 +170,27 @@ impl Order {
         let base = replica.log().base();
         let newest = snapshot_files.last().map(|(base, _)| base.index);
         let mut order = Order {
-            fed: base.index,
-            loading: base.index.0 > 0,
-            applied: base.index,
             limits,
             lanes,
-            queue: VecDeque::new(),
-            next: BTreeMap::new(),
-            unapplied: BTreeMap::new(),
+            queue: Queue::default(),
+            unapplied: Unapplied::default(),
             reads: WaitingReads::new(replica.boot()),
-            fetches: 0,
-            asked: base.index,
-            sated: false,
-            snapshots: Snapshots::new(snapshot_files, replica.log().bytes_above(base.index)),
-            full: false,
-            way_at: Nanos(0),
-            crowded: false,
-            knows: replica.commit().0 > 0,
-            noted: (replica.commit(), Nanos(0)),
-            volume: Arc::default(),
-            size: 0,
-            room: u64::MAX,
-            refuses: false,
-            outbox: Vec::new(),
-            only_news: false,
-            effects: Vec::new(),
-            greeted: None,
-            told: None,
-            standing: Arc::default(),
-            is_member: false,
             planned: Vec::new(),
             changes: Vec::new(),
-            serving: false,
-            look_at: Nanos(0),
-            level: 1,
-            proposed_level: 1,
+            feed: Feed::new(base.index),
+            level: Level::FIRST,
             digests: Digests::default(),
+            snapshots: Snapshots::new(snapshot_files, replica.log().bytes_above(base.index)),
+            space: Space::new(),
+            effects: Vec::new(),
+            outbox: Vec::new(),
+            only_commit_notices: false,
+            announced: Announced::new(replica.commit()),
+            timings: Timings::default(),
+            throttle: Throttle::default(),
+            check_at: Nanos(0),
             halted: None,
-            repeats: Repeats::default(),
             stopping: None,
-            spans: StageSpans::default(),
-            traces: Traces::default(),
             replica,
         };
         if let Some(newest) = newest.filter(|_| order.load_next()) {
@@ -262,12 +204,12 @@ impl Order {
     }
 
     pub fn standing(&self) -> &Standing {
-        &self.standing
+        self.announced.standing()
     }
 
     /// The feature level in force, as far as this node has applied the log.
     pub fn level(&self) -> u16 {
-        self.level
+        self.level.current()
     }
 
     pub fn halted(&self) -> Option<&str> {
@@ -276,11 +218,11 @@ impl Order {
 
     /// Where the drive reports the disk space.
     pub fn volume(&self) -> Arc<Volume> {
-        self.volume.clone()
+        self.space.volume()
     }
 
     pub fn applied(&self) -> Index {
-        self.applied
+        self.feed.applied()
     }
 
     /// Whether a lane has input, or has room again for waiting parcels. Apply asks for a turn itself if order has to act on its
@@ -300,8 +242,8 @@ impl Order {
     }
 
     /// Whether apply has made progress that the next reads of the log wait for.
-    pub fn hears_apply(&self) -> bool {
-        self.sated && !self.lanes.apply.1.is_empty()
+    pub fn can_resume_feed(&self) -> bool {
+        self.feed.waits_for_apply() && !self.lanes.apply.1.is_empty()
     }
 
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> Turn {
@@ -309,7 +251,7 @@ impl Order {
             return Turn::IDLE;
         }
         self.settle();
-        self.greet_members();
+        self.announce_members();
         self.take_peers(now);
         self.take_store(now);
         self.take_apply(now);
@@ -319,26 +261,24 @@ impl Order {
             self.replica.on_tick(now);
         }
         self.carry_out(now);
-        self.replica.go_on_with_plan(now, wall_ms);
+        self.replica.advance_plan(now, wall_ms);
         self.propose(now, wall_ms);
         self.answer_planned();
-        self.go_on_with_changes(now, wall_ms);
-        self.ask_tickets(now);
+        self.advance_changes(now, wall_ms);
+        self.request_tickets(now);
         self.replica.flush(now);
         self.carry_out(now);
         self.feed_apply(now);
-        self.tend(now);
-        self.spans.commit.end(self.replica.commit().0, now);
-        self.traces.on_decided(now, self.replica.commit());
-        let StageSpans { commit, disk, apply } = &mut self.spans;
-        let publish = [commit, disk, apply].map(|spans| spans.publish(now)).into_iter().min();
-        self.only_news = self.outbox.iter().all(|(_, msg)| msg.is_news());
+        self.maintain(now);
+        self.timings.on_committed(now, self.replica.commit());
+        let publish = self.timings.publish(now);
+        self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
             let messages = std::mem::take(&mut self.outbox);
             self.lanes.peer.0.post(PeerIn::Send { messages, standing: self.replica.standing() });
         }
         let waiting = self.reads.has_unasked() || !self.changes.is_empty();
-        let look = if waiting { self.look_at } else { Nanos::MAX };
+        let look = if waiting { self.check_at } else { Nanos::MAX };
         let retry = if self.settle() { Nanos::MAX } else { now.plus(lane::RETRY) };
         let others = [publish, self.gathers_until(now)].into_iter().flatten().min().unwrap_or(Nanos::MAX);
         let deadline = self.replica.deadline().min(look).min(others).min(retry);
@@ -387,16 +327,16 @@ impl Order {
         }
     }
 
-    fn on_message(&mut self, now: Nanos, voice: MemberId, msg: Msg) {
-        let from = voice.id;
+    fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) {
+        let from = sender.id;
         if let Msg::Appended { durable, .. } = msg {
-            self.traces.on_follower(now, from, durable);
+            self.timings.on_follower(now, from, durable);
         }
-        let Some(msg) = self.replica.on_message(now, voice, msg) else { return };
+        let Some(msg) = self.replica.on_message(now, sender, msg) else { return };
         match msg {
             Msg::Forward { epoch, origin, first, count, commands } => {
                 if epoch == self.replica.promised() && self.replica.is_leader() {
-                    self.admit(Piece { origin, first, count, commands, came: now });
+                    self.queue.admit(Piece { origin, first, count, commands, arrived: now });
                 }
             }
             Msg::Touches { ids } if self.replica.is_leader() => {
@@ -404,9 +344,9 @@ impl Order {
                 self.lanes.apply.0.post(ApplyIn::Touches { from, at, ids });
             }
             Msg::Touches { .. } => {}
-            Msg::Change { id, change } => self.take_change(now, Asker::Node { node: from, id }, change),
+            Msg::Change { id, change } => self.take_change(now, Requester::Node { node: from, id }, change),
             Msg::Changed { id, verdict } => self.on_changed(id, verdict),
-            Msg::Gone { ids } => self.tell_edges(|| EdgeOut::Gone(ids.clone())),
+            Msg::Gone { ids } => self.notify_edges(|| EdgeOut::Gone(ids.clone())),
             Msg::Digest { index, digest } => self.compare(from, index, digest),
             // Snapshots of the same index have the same bytes, whichever node leads by now.
             Msg::Want { index, offset, .. } => {
@@ -417,7 +357,7 @@ impl Order {
                     self.lanes.store.0.post(StoreIn::SnapshotRead { ticket, index, offset, len });
                 }
             }
-            msg => unreachable!("agreement keeps {msg:?}"),
+            msg => unreachable!("the replica handles {msg:?}"),
         }
     }
 
@@ -426,8 +366,7 @@ impl Order {
             match news {
                 StoreOut::Durable { upto, taken, .. } => {
                     self.snapshots.on_log(taken);
-                    self.spans.disk.end(upto.0, now);
-                    self.traces.on_durable(now, upto);
+                    self.timings.on_durable(now, upto);
                     self.replica.on_durable(now, upto);
                 }
                 StoreOut::Marked(marks) => {
@@ -436,7 +375,9 @@ impl Order {
                 }
                 StoreOut::CutDone { after, .. } => self.replica.on_cut_done(now, after),
                 StoreOut::Fetched { ticket, batches, damaged } => {
-                    self.fetches -= usize::from(ticket == FOR_APPLY);
+                    if ticket == FOR_APPLY {
+                        self.feed.on_fetched();
+                    }
                     if let Some(index) = damaged {
                         tracing::error!(%index, "a batch of the log is damaged on the disk: it needs a peer's copy");
                         self.replica.on_damage(now, index);
@@ -467,11 +408,10 @@ impl Order {
                     self.outbox.push((NodeId(ticket as u8), part));
                 }
                 StoreOut::Full(full) => {
-                    tracing::warn!(full, "no spare segment is left for the log");
-                    (self.full, self.way_at) = (full, now.plus(self.snapshot_pause()));
+                    self.space.set_log_full(now, full);
                     self.replica.on_full(now, full);
                 }
-                StoreOut::Crowded(crowded) => self.crowded = crowded,
+                StoreOut::Crowded(crowded) => self.space.set_crowded(crowded),
                 StoreOut::Failed(fault) => {
                     self.halt(format!("{fault}; the node stops, check the disk and start it again"));
                 }
@@ -484,18 +424,15 @@ impl Order {
         while let Some(news) = self.lanes.apply.1.take() {
             match news {
                 ApplyOut::Applied { index, own, size } => {
-                    self.size = size;
-                    self.applied = self.applied.max(index);
-                    self.replica.applied = self.applied;
-                    self.spans.apply.end(index.0, now);
-                    self.traces.on_applied(now, index);
-                    own.into_iter().for_each(|(lane, upto)| self.forget(lane, upto));
+                    self.space.set_state_size(size);
+                    self.feed.on_applied(index);
+                    self.replica.applied = self.feed.applied();
+                    self.timings.on_applied(now, index);
+                    own.into_iter().for_each(|(lane, upto)| self.unapplied.on_applied(lane, upto));
                 }
                 ApplyOut::Due { count, commands } => {
                     if self.replica.is_leader() {
-                        let commands = Arc::new(commands);
-                        let piece = Piece { origin: Origin(0), first: 0, count, commands, came: now };
-                        self.queue.push_back(piece);
+                        self.queue.push_internal(now, count, commands);
                     }
                 }
                 ApplyOut::Store(work) => {
@@ -507,24 +444,20 @@ impl Order {
                 }
                 ApplyOut::Snapshot { base, length } => {
                     self.snapshots.add(base.index, length);
-                    self.snapshots.asked = false;
-                    self.way_at = now.plus(self.snapshot_pause());
+                    self.snapshots.end_request();
+                    self.space.postpone_transfer(now);
                     self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
                     self.replica.on_snapshot(now, base);
                 }
                 ApplyOut::SnapshotLost { index } => {
-                    self.snapshots.asked = false;
-                    self.snapshots.not_before = now.plus(self.snapshot_pause());
+                    self.snapshots.end_request();
+                    self.snapshots.pause_until(now.plus(self.space.snapshot_pause()));
                     self.replica.on_snapshot_lost();
-                    self.make_way(now);
+                    self.transfer_if_full(now);
                     self.lanes.store.0.post(StoreIn::SnapshotDrop { index });
                 }
                 ApplyOut::Loaded { base, applied } => {
-                    self.loading = false;
-                    if applied == base.index {
-                        self.fed = base.index;
-                    }
-                    self.applied = applied;
+                    self.feed.on_loaded(base.index, applied);
                     self.replica.applied = applied;
                     self.snapshots.end_loading();
                     self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
@@ -533,7 +466,7 @@ impl Order {
                 ApplyOut::LoadFailed { why, foreign: true, .. } => self.halt(why),
                 ApplyOut::LoadFailed { base, why, .. } => self.on_load_failed(now, base, &why),
                 ApplyOut::Gone { to, ids } if to == self.replica.me() => {
-                    self.tell_edges(|| EdgeOut::Gone(ids.clone()));
+                    self.notify_edges(|| EdgeOut::Gone(ids.clone()));
                 }
                 ApplyOut::Gone { to, ids } => self.outbox.push((to, Msg::Gone { ids })),
                 ApplyOut::Digest { index, digest } => {
@@ -544,7 +477,7 @@ impl Order {
                 }
                 ApplyOut::Level(level) => {
                     tracing::info!(node = %self.replica.me(), "the cluster is at feature level {level}");
-                    self.level = level;
+                    self.level.on_applied(level);
                 }
                 ApplyOut::Halt(why) => self.halt(why),
             }
@@ -556,15 +489,14 @@ impl Order {
             while let Some(parcel) = self.lanes.edges[lane].rx.take() {
                 match parcel {
                     EdgeIn::Intake(intake) => {
-                        let lane = intake.origin.lane();
-                        for piece in commands::pieces(intake, self.limits.batch_bytes, now) {
-                            self.unapplied.entry(lane).or_default().push_back(piece.clone());
+                        for piece in queue::pieces(intake, self.limits.batch_bytes, now) {
+                            self.unapplied.push(piece.clone());
                             self.submit(piece);
                         }
                     }
                     EdgeIn::Reads(reads) => self.reads.push(reads),
                     EdgeIn::Change { tag, change } => {
-                        self.take_change(now, Asker::Client { lane: lane as u8, tag }, change);
+                        self.take_change(now, Requester::Client { lane: lane as u8, tag }, change);
                     }
                     EdgeIn::Touches(ids) => self.reads.touch(ids),
                 }

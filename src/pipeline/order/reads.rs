@@ -126,7 +126,7 @@ mod tests {
 
     /// A boot that had used a million tickets once ran into the numbers of the next boot.
     #[test]
-    fn tickets_of_two_lives_are_far_apart() {
+    fn tickets_of_two_boots_are_far_apart() {
         let boot = BootCount(1_780_000_000_000); // The first boot count is a date.
         let [before, after] = [boot, boot.next(0)].map(|boot| WaitingReads::new(boot).ticket().0);
         assert!(after.wrapping_sub(before) > 1 << 40);
@@ -149,7 +149,7 @@ mod tests {
         let mut waiting = WaitingReads::new(BootCount(1));
         let tickets = [1, 2, 3].map(|tag| ask(&mut waiting, tag));
         let ready = waiting.ready(tickets[1]).unwrap();
-        assert_eq!(tags(&ready), [1, 2], "what is true of a read is true of those before it");
+        assert_eq!(tags(&ready), [1, 2], "a ticket confirms earlier reads, too");
         assert!(waiting.ready(tickets[0]).is_none(), "its reads are answered already");
 
         let later = [4, 5].map(|tag| ask(&mut waiting, tag));
@@ -166,7 +166,7 @@ mod tests {
     fn keep_alives_are_resent_with_the_reads_behind_them() {
         let mut waiting = WaitingReads::new(BootCount(1));
         waiting.touch(vec![(5, 1)]);
-        assert_eq!(waiting.gather(Nanos(1)), [(5, 1)], "nobody reads behind it");
+        assert_eq!(waiting.gather(Nanos(1)), [(5, 1)], "no read follows the touch");
         waiting.touch(vec![(5, 2)]);
         waiting.push(Reads { lane: 0, items: vec![], queries: vec![] });
         assert_eq!(waiting.gather(Nanos(2)), []);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn who_finds_no_leader_waits_only_so_long() {
+    fn reads_time_out_without_a_leader() {
         let mut waiting = WaitingReads::new(BootCount(1));
         let tickets = [10, 20].map(|tag| ask(&mut waiting, tag));
         waiting.failed(tickets[0]);

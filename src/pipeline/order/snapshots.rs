@@ -20,9 +20,9 @@ pub struct Snapshots {
     log_bytes: u64,
     due: VecDeque<(Index, u64)>,
     /// Leader: a snapshot was proposed, and is neither done nor failed.
-    pub asked: bool,
+    requested: bool,
     /// After a failure: the next one is not proposed before this time.
-    pub not_before: Nanos,
+    not_before: Nanos,
     /// Snapshots to remove, and log to recycle, once the superblock holds the new base. The oldest first.
     rebased: VecDeque<(Base, Vec<Index>)>,
 }
@@ -35,7 +35,7 @@ impl Snapshots {
             to_load: files,
             log_bytes,
             due: VecDeque::new(),
-            asked: false,
+            requested: false,
             not_before: Nanos(0),
             rebased: VecDeque::new(),
         }
@@ -56,6 +56,27 @@ impl Snapshots {
     /// 0: there is none.
     pub fn newest(&self) -> Index {
         self.lengths.last_key_value().map_or(Index(0), |(index, _)| *index)
+    }
+
+    pub fn is_requested(&self) -> bool {
+        self.requested
+    }
+
+    /// Only one snapshot is proposed at a time, and none during a pause.
+    pub fn may_request(&self, now: Nanos) -> bool {
+        !self.requested && now >= self.not_before
+    }
+
+    pub fn begin_request(&mut self) {
+        self.requested = true;
+    }
+
+    pub fn end_request(&mut self) {
+        self.requested = false;
+    }
+
+    pub fn pause_until(&mut self, until: Nanos) {
+        self.not_before = until;
     }
 
     pub fn next_to_load(&mut self) -> Option<(Base, u64)> {

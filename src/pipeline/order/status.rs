@@ -1,7 +1,5 @@
 //! Answers operators' requests from the admin door, and reports the status of this node.
 
-use std::collections::VecDeque;
-
 use quorate_base::Nanos;
 use quorate_journal::{Builder, flag};
 use quorate_replica::Progress;
@@ -21,10 +19,10 @@ impl Order {
             leader: self.replica.leader(),
             epoch: self.replica.promised(),
             commit: self.replica.commit(),
-            serving: self.serving,
+            serving: self.announced.is_serving(),
             founded: !log.config_of(self.replica.commit()).1.is_open(),
             decided: self.replica.decided(),
-            applied: self.applied,
+            applied: self.feed.applied(),
             durable: self.replica.durable(),
             last: log.last(),
             base: log.base().index,
@@ -32,15 +30,15 @@ impl Order {
             config: log.config().clone(),
             incarnation: self.replica.incarnation(),
             boot: self.replica.boot(),
-            level: self.level,
+            level: self.level.current(),
             newest: self.replica.newest(),
             unknown: log.unknown_count(),
             impasse: self.replica.impasse().map(str::to_owned),
             halted: self.halted.clone(),
             removed: self.replica.is_removed(),
             room: self.room_status(),
-            owes: self.replica.owes() as u64,
-            disk_lag: self.disk_lag(now).1,
+            owes: self.replica.unwritten_bytes() as u64,
+            disk_lag: self.timings.disk_lag(now).1,
             counts: self.replica.counts,
         }
     }
@@ -51,7 +49,7 @@ impl Order {
         {
             let answer = match ask {
                 Ask::Status => Answer::Status(Box::new(self.status(now))),
-                Ask::Traces(wanted) => Answer::Traces(self.traces.show(&wanted)),
+                Ask::Traces(wanted) => Answer::Traces(self.timings.traces(&wanted)),
                 Ask::Transfer(to) => match to.or_else(|| self.replica.best_heir()) {
                     Some(heir) => self.replica.transfer(now, heir).into(),
                     None => Answer::Refused("no follower is ready to lead".into()),
@@ -84,7 +82,7 @@ impl Order {
                 Progress::New | Progress::Begun => return true,
                 Progress::Done => Answer::Done,
                 Progress::Replaced => Answer::Refused(
-                    "the plan was given up, or lost with its leader; /status shows the members as they are"
+                    "the plan was abandoned, or lost in a leader change; /status shows the current members"
                         .into(),
                 ),
             };
@@ -93,16 +91,11 @@ impl Order {
         });
     }
 
-    /// The first batch that is not on this node's disk yet, and how long it has waited.
-    fn disk_lag(&self, now: Nanos) -> (u64, Nanos) {
-        self.spans.disk.oldest().map_or((0, Nanos(0)), |(index, since)| (index, now.since(since)))
-    }
-
     /// Warns of a slow disk. No client waits for the disk of a follower, so the operator would not notice otherwise.
-    pub(super) fn tell_lag(&mut self, now: Nanos) {
-        let (index, lag) = self.disk_lag(now);
+    pub(super) fn warn_of_slow_disk(&mut self, now: Nanos) {
+        let (index, lag) = self.timings.disk_lag(now);
         if lag >= SLOW_DISK
-            && let Some(more) = self.repeats.say(now, "disk", self.replica.me())
+            && let Some(more) = self.throttle.event(now, "disk", self.replica.me())
         {
             tracing::warn!(
                 node = %self.replica.me(),
@@ -110,7 +103,7 @@ impl Order {
                 "this disk lags: batch {index} has waited for {} ms, {} KiB wait in all. Check the device under the data \
                  directory",
                 lag.as_millis(),
-                self.replica.owes() >> 10
+                self.replica.unwritten_bytes() >> 10
             );
         }
     }
@@ -119,19 +112,17 @@ impl Order {
     pub fn doing(&self) -> String {
         let (tickets, unasked) = self.reads.counts();
         format!(
-            "order has fed {}, loading {}, fetching {}, {} parcels queued, {} tickets, {} reads without one, full {}",
-            self.fed,
-            self.loading,
-            self.fetches,
+            "order: {:?}, {} parcels queued, {} tickets, {} reads without one, log full {}",
+            self.feed,
             self.queue.len(),
             tickets,
             unasked,
-            self.full
+            self.space.is_log_full()
         )
     }
 
     /// Parcels of this node's clients that are not applied yet.
     pub fn owes(&self) -> usize {
-        self.unapplied.values().map(VecDeque::len).sum()
+        self.unapplied.len()
     }
 }

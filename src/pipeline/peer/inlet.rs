@@ -56,14 +56,18 @@ impl Peers {
             inlet.partial = partial;
             inlet.partial.drain(..rest);
         }
-        if inlet.partial.len() > FRAME_MAX + HELLO_MAX { Err("a frame that never ends") } else { Ok(()) }
+        if inlet.partial.len() > FRAME_MAX + HELLO_MAX {
+            Err("a frame exceeds the size limit")
+        } else {
+            Ok(())
+        }
     }
 
     fn take_frames(&mut self, inlet: &mut Inlet, input: &mut &[u8]) -> Result<(), &'static str> {
         let from = match inlet.from {
             Some(from) => from,
             None => {
-                if self.tell_asker(inlet, input)? {
+                if self.answer_question(inlet, input)? {
                     return Ok(());
                 }
                 let Some((mut hello, key)) = self.take_hello(inlet, input)? else { return Ok(()) };
@@ -75,7 +79,7 @@ impl Peers {
         };
         while let Some(msg) = Msg::take(input)? {
             self.trips.hear(from.id, &msg);
-            self.tell(PeerOut::Message { from, msg });
+            self.notify_order(PeerOut::Message { from, msg });
         }
         Ok(())
     }
@@ -84,27 +88,28 @@ impl Peers {
     fn admit(&mut self, hello: &Hello, key: Option<Fingerprint>) -> Result<(), &'static str> {
         if self.keys.iter().any(|(member, known)| *member == hello.from && Some(*known) != key) {
             return Err(
-                "it calls itself a member, and does not have the key that the configuration records for that one: if the file `key` of \
-                        that member's data directory was lost, format a new directory and replace the member",
+                "it claims to be a member, but does not have the key that the configuration records for that member: if \
+                 the file `key` of that member's data directory was lost, format a new directory and replace the member",
             );
         }
         let call = (hello.standing.boot, hello.call);
-        let known = self.heard.iter().position(|(voice, _)| *voice == hello.from);
-        if known.is_some_and(|at| call < self.heard[at].1) {
+        let known = self.latest_calls.iter().position(|(sender, _)| *sender == hello.from);
+        if known.is_some_and(|at| call < self.latest_calls[at].1) {
             return Err(
-                "it has called again since, or its data directory was put back to an old copy: if nothing else \
-                        is heard of it, format a new one and replace the member",
+                "it has a newer connection, or its data directory was restored from an old copy: if it stays unreachable, \
+                 format a new directory and replace the member",
             );
         }
         // Forgets the caller that called longest ago, but none that is still connected.
-        let gone = |(voice, _): &(MemberId, _)| !self.inlets.values().any(|inlet| inlet.from == Some(*voice));
-        let full = self.heard.len() >= INCARNATIONS_MAX;
-        let forgotten = known.or_else(|| full.then(|| self.heard.iter().position(gone).unwrap_or(0)));
+        let gone =
+            |(sender, _): &(MemberId, _)| !self.inlets.values().any(|inlet| inlet.from == Some(*sender));
+        let full = self.latest_calls.len() >= INCARNATIONS_MAX;
+        let forgotten = known.or_else(|| full.then(|| self.latest_calls.iter().position(gone).unwrap_or(0)));
         if let Some(at) = forgotten {
-            self.heard.remove(at);
+            self.latest_calls.remove(at);
         }
-        self.heard.push((hello.from, call));
-        self.tell(PeerOut::Hello { from: hello.from, standing: hello.standing, key });
+        self.latest_calls.push((hello.from, call));
+        self.notify_order(PeerOut::Hello { from: hello.from, standing: hello.standing, key });
         // A node that connects can probably be reached, too: the network has recovered, or its process has started.
         if let Some(link) = self.links.get_mut(&hello.from.id)
             && let LinkState::Down { dial_at: next } | LinkState::Dialling { next, .. } = &mut link.state
@@ -137,10 +142,10 @@ impl Peers {
         if calls(&self.inlets, id) || !self.links.get(&id).is_some_and(|link| link.guest) {
             return;
         }
-        let link = self.links.remove(&id).expect("just seen");
+        let link = self.links.remove(&id).expect("checked above");
         if let Some(conn) = link.state.conn() {
             net.close(conn);
-            self.tell(PeerOut::Down { id, refused: false });
+            self.notify_order(PeerOut::Down { id, refused: false });
         }
     }
 }

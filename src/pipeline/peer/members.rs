@@ -13,9 +13,9 @@ pub fn find(names: Option<&dyn Names>, address: &str) -> Option<SocketAddr> {
 }
 
 /// A node whose address is a host name announces only its port: its IP address is the one from which it connects.
-pub fn reached_at(said: SocketAddr, from: Option<IpAddr>) -> SocketAddr {
-    let ip = from.filter(|_| said.ip().is_unspecified()).unwrap_or(said.ip());
-    SocketAddr::new(ip, said.port())
+pub fn reached_at(announced: SocketAddr, from: Option<IpAddr>) -> SocketAddr {
+    let ip = from.filter(|_| announced.ip().is_unspecified()).unwrap_or(announced.ip());
+    SocketAddr::new(ip, announced.port())
 }
 
 impl Peers {
@@ -66,11 +66,11 @@ impl Peers {
                 redialled.push(*id);
             }
         }
-        redialled.into_iter().for_each(|id| self.tell(PeerOut::Down { id, refused: false }));
+        redialled.into_iter().for_each(|id| self.notify_order(PeerOut::Down { id, refused: false }));
         for id in gone {
             if let Some(conn) = self.links.remove(&id).and_then(|link| link.state.conn()) {
                 net.close(conn);
-                self.tell(PeerOut::Down { id, refused: false });
+                self.notify_order(PeerOut::Down { id, refused: false });
             }
         }
         for (id, address) in members {

@@ -70,7 +70,7 @@ impl Proofs {
     /// Adds the nonce and the signature to a hello.
     pub fn sign(&mut self, mut hello: Hello) -> Hello {
         hello.nonce = self.secrets.is_some().then(|| self.nonce());
-        hello.signed = self.key.as_ref().map(|key| key.sign("hello", &[&said(&hello)]));
+        hello.signed = self.key.as_ref().map(|key| key.sign("hello", &[&signed_bytes(&hello)]));
         hello
     }
 
@@ -90,7 +90,7 @@ impl Proofs {
         let parts: [&[u8]; 3] = [&hello.cluster.0.to_le_bytes(), ours, theirs];
         let proven = self.secrets.as_ref().and_then(|secrets| secrets.by_which(b"called", &parts, proof));
         let Some(proven) = proven.filter(|_| magic == CHALLENGE_MAGIC) else {
-            return Err("who answers there does not have this cluster's secret");
+            return Err("the dialled node does not have this cluster's secret");
         };
         let parts: [&[u8]; 3] = [ours, theirs, &hello.named()];
         let mut answer = [ANSWER_MAGIC, &proven.answer(b"caller", &parts)[..]].concat();
@@ -125,17 +125,17 @@ impl Proofs {
     }
 }
 
-const FORGED: &str = "it has not signed with the key that it shows";
+const FORGED: &str = "its signature does not match the key that it presents";
 
 /// What the signature in a hello covers.
-fn said(hello: &Hello) -> Vec<u8> {
+fn signed_bytes(hello: &Hello) -> Vec<u8> {
     [&hello.nonce.unwrap_or_default()[..], &hello.named()].concat()
 }
 
 /// Returns the key that has signed a hello, if there is no challenge.
 fn signer_of(hello: &Hello) -> Result<Option<Fingerprint>, &'static str> {
     let Some(signed) = &hello.signed else { return Ok(None) };
-    signer(signed, "hello", &[&said(hello)]).ok_or(FORGED).map(Some)
+    signer(signed, "hello", &[&signed_bytes(hello)]).ok_or(FORGED).map(Some)
 }
 
 impl Peers {
@@ -144,19 +144,19 @@ impl Peers {
     pub(super) fn on_proof(&mut self, now: Nanos, conn: ConnId, bytes: &[u8], net: &mut impl Net) -> bool {
         let Some(id) = self.by_conn(conn) else { return false };
         let link = self.links.get_mut(&id).expect("found by its connection");
-        let Some((hello, heard)) = &mut link.greeting else { return true };
-        heard.extend_from_slice(bytes);
-        match self.proofs.answer(hello, heard) {
+        let Some((hello, latest_calls)) = &mut link.greeting else { return true };
+        latest_calls.extend_from_slice(bytes);
+        match self.proofs.answer(hello, latest_calls) {
             Ok(None) => {}
             Ok(Some((answer, is_first))) => {
-                if !is_first && let Some(more) = self.repeats.say(now, "older secret", link.ip()) {
-                    tracing::warn!(peer = %id, address = link.address, more, "that node does not prove itself by the first \
-                        secret of this node's --peer-secret, but by a later one");
+                if !is_first && let Some(more) = self.throttle.event(now, "older secret", link.ip()) {
+                    tracing::warn!(peer = %id, address = link.address, more, "the peer authenticated with a later secret \
+                        of this node's --peer-secret, not with the first");
                 }
                 self.open(id, conn, answer);
             }
             Err(why) => {
-                if let Some(more) = self.repeats.say(now, why, link.ip()) {
+                if let Some(more) = self.throttle.event(now, why, link.ip()) {
                     tracing::warn!(peer = %id, address = link.address, why, more, "a link is closed");
                 }
                 net.close(conn);
@@ -175,18 +175,18 @@ impl Peers {
         if inlet.asked.is_none() {
             let Some(hello) = Hello::take(input)? else { return Ok(None) };
             if !self.speaks_for(inlet.by.as_deref(), hello.from.id, inlet.address) {
-                return Err("its certificate does not name the node that it says it is, or that node's host");
+                return Err(
+                    "its certificate does not name the node that it claims to be, or that node's host",
+                );
             }
             if hello.cluster != self.cluster {
                 return Err("it belongs to another cluster");
             }
             if hello.from.id == self.me.id {
-                return Err(
-                    "it says that it is this very node: another process runs with this node's id, stop it",
-                );
+                return Err("it claims to be this node: another process runs with this node's id, stop it");
             }
             if hello.to != self.me.id {
-                return Err("it takes this node for another; check the members' addresses");
+                return Err("it expects another node at this address; check the members' addresses");
             }
             let is_optional = self.proofs.secrets.as_ref().is_none_or(|secrets| secrets.is_optional);
             let theirs = match hello.nonce.filter(|_| self.proofs.secrets.is_some()) {
@@ -256,7 +256,7 @@ mod tests {
     const NEW: &str = "the secret to come";
 
     #[test]
-    fn only_who_has_the_secret_is_believed_and_only_what_it_said() {
+    fn a_proof_needs_the_secret_and_covers_the_hello() {
         assert_eq!(greet(OLD, OLD, |_| {}), Ok(()));
         assert!(greet(NEW, OLD, |_| {}).is_err());
         assert!(greet(OLD, OLD, |hello| hello.from.id = NodeId(3)).is_err());

@@ -39,7 +39,7 @@ pub const DOUBT: &[u8] = b"quorate?";
 const MAGIC: &[u8; 8] = b"quorate:";
 /// In the format of the admin door.
 const REFUSAL: &[u8] = br#"{"error":"it answers only members, and its configuration does not record the key of this node's data directory"}"#;
-pub(super) const STRANGE: &str = "who listens there is no quorate node";
+pub(super) const STRANGE: &str = "the server at that address is not a quorate node";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
@@ -112,7 +112,7 @@ impl Question {
                 Ok(Some(Question::Page(String::from_utf8_lossy(&rest[..end]).into_owned())))
             }
             None if rest.len() <= NAME_MAX => Ok(None),
-            _ => Err(Some("it asks for a page whose name never ends")),
+            _ => Err(Some("the name of the requested page is too long")),
         }
     }
 }
@@ -140,7 +140,11 @@ impl Peers {
     }
 
     /// Answers a question that comes before a hello, once per connection. Returns true if more input is needed.
-    pub(super) fn tell_asker(&mut self, inlet: &mut Inlet, input: &mut &[u8]) -> Result<bool, &'static str> {
+    pub(super) fn answer_question(
+        &mut self,
+        inlet: &mut Inlet,
+        input: &mut &[u8],
+    ) -> Result<bool, &'static str> {
         let (question, by) = if let Asker::Doubted(doubt, question) = &inlet.asker {
             let Some(by) = self.check_asker(doubt, question, input)? else { return Ok(true) };
             (question.clone(), by)
@@ -152,10 +156,10 @@ impl Peers {
                 Err(Some(why)) => return Err(why),
             };
             if inlet.asker != Asker::Nobody {
-                return Err("it asks again and again without saying who it is");
+                return Err("it sends repeated requests without identifying itself");
             }
             if !self.by_host && inlet.by.as_ref().is_some_and(|by| by.nodes.is_empty()) {
-                return Err("it asks what only nodes are told, and its certificate names no node");
+                return Err("its request is reserved for nodes, and its certificate names no node");
             }
             // While the secret is optional, nodes without it may ask for the members, but for nothing else.
             let may_join = question == Question::Members;
@@ -197,7 +201,7 @@ impl Peers {
         let secrets = self.proofs.secrets.as_ref();
         let has_secret = secrets.is_none_or(|secrets| secrets.by_which(b"asker", &[doubt], proof).is_some());
         if !shown.starts_with(ANSWER_MAGIC) || !has_secret {
-            return Err("it asks what only members are told, and does not have this cluster's secret");
+            return Err("its request is reserved for members, and it does not have this cluster's secret");
         }
         *input = rest;
         let parts: [&[u8]; 3] = [doubt, &[self.me.id.0], &question.encode()];

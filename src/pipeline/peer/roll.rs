@@ -33,7 +33,7 @@ impl Roll {
     pub fn decode(body: &[u8]) -> Result<(ClusterId, Membership), &'static str> {
         let (cluster, mut members) = body.split_first_chunk::<16>().ok_or(questions::STRANGE)?;
         let members = Membership::decode(&mut members)
-            .ok_or("its members are told in a way that this build does not know")?;
+            .ok_or("its member list has a format that this build does not support")?;
         Ok((ClusterId(u128::from_le_bytes(*cluster)), members))
     }
 }

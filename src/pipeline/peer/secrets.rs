@@ -30,12 +30,12 @@ impl Secrets {
     pub fn replace(&self, text: &[u8]) -> Result<usize, String> {
         let secrets = parse(text)?;
         let count = secrets.len();
-        *self.in_force.lock().expect("nobody panics with it") = secrets;
+        *self.in_force.lock().expect("the lock is not poisoned") = secrets;
         Ok(count)
     }
 
     fn now(&self) -> Arc<[hmac::Key]> {
-        self.in_force.lock().expect("nobody panics with it").clone()
+        self.in_force.lock().expect("the lock is not poisoned").clone()
     }
 
     /// Returns a proof that uses the first secret.
@@ -76,7 +76,7 @@ fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, String> {
     let lines: Vec<&[u8]> = lines.collect();
     match lines.iter().find(|line| line.len() < LEAST) {
         _ if lines.is_empty() => Err("is empty".into()),
-        Some(short) => Err(format!("has a line of {} bytes, and {LEAST} are the least", short.len())),
+        Some(short) => Err(format!("has a line of {} bytes, but the minimum is {LEAST}", short.len())),
         None => Ok(lines.iter().map(|line| hmac::Key::new(hmac::HMAC_SHA256, line)).collect()),
     }
 }

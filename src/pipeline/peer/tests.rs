@@ -41,7 +41,7 @@ impl Net for Wires {
 const CLUSTER: ClusterId = ClusterId(7);
 const STANDING: Standing = Standing { boot: BootCount(1), promised: Epoch(1), last: Index(1), newest: 1 };
 
-fn voice(id: u8) -> MemberId {
+fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) }
 }
 
@@ -51,7 +51,7 @@ fn conn(slot: u32) -> ConnId {
 
 fn stage(news: usize) -> (Peers, Rx<PeerOut>, Wires) {
     let ((_, rx), (tx, out)) = (lane(8), lane(news));
-    (Peers::new(voice(1), CLUSTER, STANDING, rx, tx), out, Wires::default())
+    (Peers::new(member_id(1), CLUSTER, STANDING, rx, tx), out, Wires::default())
 }
 
 impl Peers {
@@ -67,7 +67,7 @@ impl Peers {
 
 fn hello(id: u8, call: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let from = voice(id);
+    let from = member_id(id);
     Hello {
         cluster: CLUSTER,
         from,
@@ -94,10 +94,10 @@ fn dir_key(id: u8) -> Arc<DirKey> {
 impl Peers {
     /// The configuration records the keys of nodes 1 to `count`.
     fn know_keys(&mut self, count: u8) {
-        let keys: Vec<_> = (1..=count).map(|id| (voice(id), dir_key(id).fingerprint())).collect();
-        let member = |&(voice, key): &(MemberId, Fingerprint)| Member {
+        let keys: Vec<_> = (1..=count).map(|id| (member_id(id), dir_key(id).fingerprint())).collect();
+        let member = |&(sender, key): &(MemberId, Fingerprint)| Member {
             key: Some(key),
-            ..Member::new(voice.id, voice.incarnation, Role::Voter, "")
+            ..Member::new(sender.id, sender.incarnation, Role::Voter, "")
         };
         self.know(Roll(Membership::new(keys.iter().map(member).collect())), keys);
     }
@@ -112,7 +112,7 @@ fn says(epoch: u64) -> Vec<u8> {
 /// With too many callers, the stage once forgot the one with the lowest id, usually a member's, and took its earlier call for a
 /// new one.
 #[test]
-fn who_is_connected_is_not_forgotten_for_those_who_come_and_go() {
+fn brief_callers_do_not_evict_a_connected_peer() {
     let (mut peers, _out, mut wires) = stage(1_000);
     peers.accept(&mut wires, conn(1));
     peers.hear(&mut wires, conn(1), &hello(2, 5));
@@ -134,7 +134,7 @@ fn who_is_connected_is_not_forgotten_for_those_who_come_and_go() {
         peers.hear(&mut wires, conn(10 + passer), &bytes);
         peers.on_net(Nanos(1), &NetEvent::Ended { conn: conn(10 + passer), why: Ended::Closed }, &mut wires);
     }
-    assert!(peers.heard.len() <= INCARNATIONS_MAX);
+    assert!(peers.latest_calls.len() <= INCARNATIONS_MAX);
     peers.accept(&mut wires, conn(2));
     wires.closed.clear();
     peers.hear(&mut wires, conn(2), &hello(2, 4));
@@ -160,7 +160,7 @@ fn a_new_connection_replaces_earlier_ones() {
             heard.push((from, epoch));
         }
     }
-    assert_eq!(heard, [(voice(3), Epoch(2)), (voice(2), Epoch(3))]);
+    assert_eq!(heard, [(member_id(3), Epoch(2)), (member_id(2), Epoch(3))]);
 }
 
 /// With a full lane, the stage once paused its existing connections, but read from new ones.
@@ -180,7 +180,7 @@ fn a_connection_that_comes_while_all_are_paused_is_paused_too() {
 
 /// A node with a new disk once accepted messages from its own old disk, as long as its log ended before its own joining.
 #[test]
-fn nobody_speaks_in_this_nodes_own_name() {
+fn a_peer_cannot_use_this_nodes_id() {
     let (mut peers, mut out, mut wires) = stage(64);
     peers.accept(&mut wires, conn(1));
     peers.hear(&mut wires, conn(1), &[hello(1, 1), says(7)].concat());
@@ -190,7 +190,7 @@ fn nobody_speaks_in_this_nodes_own_name() {
 
 /// The replica must learn of it: if the leader leaves, its followers need another one.
 #[test]
-fn a_word_of_leaving_is_handed_on() {
+fn a_leaving_message_is_forwarded() {
     let (mut peers, mut out, mut wires) = stage(64);
     peers.accept(&mut wires, conn(1));
     peers.hear(&mut wires, conn(1), &hello(2, 1));
@@ -199,12 +199,12 @@ fn a_word_of_leaving_is_handed_on() {
     peers.hear(&mut wires, conn(1), &leaves);
     let mut told = std::iter::from_fn(|| out.take());
     assert!(
-        told.any(|news| matches!(news, PeerOut::Message { from, msg: Msg::Leaving } if from == voice(2)))
+        told.any(|news| matches!(news, PeerOut::Message { from, msg: Msg::Leaving } if from == member_id(2)))
     );
 }
 
 #[test]
-fn who_never_says_hello_is_hung_up_on() {
+fn a_connection_without_a_hello_is_closed() {
     let (mut peers, _out, mut wires) = stage(64);
     peers.accept(&mut wires, conn(1));
     peers.accept(&mut wires, conn(2));
@@ -216,19 +216,19 @@ fn who_never_says_hello_is_hung_up_on() {
 }
 
 #[test]
-fn strangers_give_way_to_whoever_comes_next_and_members_do_not() {
+fn new_connections_evict_strangers_but_not_members() {
     let (mut peers, _out, mut wires) = stage(64);
     peers.accept(&mut wires, conn(0));
     peers.hear(&mut wires, conn(0), &hello(2, 1));
     (1..=1_000).for_each(|slot| peers.accept(&mut wires, conn(slot)));
     assert!(peers.inlets.len() < 100 && !wires.closed.contains(&conn(0)));
     peers.hear(&mut wires, conn(1_000), &hello(3, 1));
-    assert_eq!(peers.inlets[&conn(1_000)].from, Some(voice(3)), "there is room for a member at any time");
+    assert_eq!(peers.inlets[&conn(1_000)].from, Some(member_id(3)), "there is room for a member at any time");
 }
 
 /// A second question, before the first answer was read, once ended the process.
 #[test]
-fn who_the_members_are_is_told_once_and_where_there_is_a_secret_to_those_who_have_it() {
+fn the_member_list_is_sent_once_and_requires_the_secret() {
     let (mut peers, _out, mut wires) = stage(64);
     peers.accept(&mut wires, conn(1));
     peers.hear(&mut wires, conn(1), QUESTION);
@@ -260,7 +260,7 @@ fn who_the_members_are_is_told_once_and_where_there_is_a_secret_to_those_who_hav
 }
 
 #[test]
-fn another_nodes_admin_door_is_told_what_this_ones_says() {
+fn admin_responses_are_relayed_to_other_nodes() {
     let (mut peers, _out, mut wires) = stage(64);
     let ((asked, mut questions), (mut answers, said)) = (lane(2), lane(2));
     peers.answer_by(Desk { asked, said });
@@ -287,14 +287,14 @@ fn another_nodes_admin_door_is_told_what_this_ones_says() {
     assert!(wires.sent.remove(0).1.starts_with(DOUBT) && questions.is_empty());
     peers.accept(&mut wires, conn(4));
     peers.hear(&mut wires, conn(4), QUESTION);
-    assert!(take_answer(&wires.sent.remove(0).1).unwrap().is_some(), "who joins may have no secret yet");
+    assert!(take_answer(&wires.sent.remove(0).1).unwrap().is_some(), "a joining node may have no secret yet");
 }
 
 /// The stage once waited for an unanswered dial long after the network had recovered.
 #[test]
 fn an_unanswered_dial_is_retried_in_parallel_and_any_answer_counts() {
     let ((mut tx, rx), (news, _out)) = (lane(8), lane(64));
-    let (mut peers, mut wires) = (Peers::new(voice(1), CLUSTER, STANDING, rx, news), Wires::default());
+    let (mut peers, mut wires) = (Peers::new(member_id(1), CLUSTER, STANDING, rx, news), Wires::default());
     let others = vec![(NodeId(2), "127.0.0.1:9".into())];
     tx.send(PeerIn::Members { others, own: None, roll: Roll::default(), keys: vec![] });
     let mut now = Nanos(1);
@@ -315,7 +315,7 @@ fn an_unanswered_dial_is_retried_in_parallel_and_any_answer_counts() {
 #[test]
 fn a_certificate_authenticates_the_member_whose_host_it_names() {
     let ((mut tx, rx), (news, _out)) = (lane(8), lane(64));
-    let (mut peers, mut wires) = (Peers::new(voice(1), CLUSTER, STANDING, rx, news), Wires::default());
+    let (mut peers, mut wires) = (Peers::new(member_id(1), CLUSTER, STANDING, rx, news), Wires::default());
     peers.know_by_host();
     let others = vec![(NodeId(2), "b.example:2380".into())];
     tx.send(PeerIn::Members { others, own: None, roll: Roll::default(), keys: vec![] });
@@ -375,7 +375,7 @@ fn a_removed_member_cannot_impersonate_another_member() {
     {
         let hello = Hello {
             cluster: CLUSTER,
-            from: voice(id),
+            from: member_id(id),
             to: NodeId(1),
             standing: STANDING,
             call: 1,

@@ -86,7 +86,7 @@ impl Supers {
     }
 
     pub fn restart(&mut self, restart: Restart, log: &Log, ops: &mut Ops, disk: &mut impl Disk) {
-        assert!(restart.base.index >= log.sup().marks.base.index, "a restart never goes back");
+        assert!(restart.base.index >= log.sup().marks.base.index, "a restart must not lower the base");
         self.next.restart = Some(restart);
         self.start(log, ops, disk);
     }
@@ -106,13 +106,13 @@ impl Supers {
 
     /// A copy is on the disk. The second one follows, and completes the generation.
     pub fn on_written(&mut self, ops: &mut Ops, disk: &mut impl Disk) -> Option<Done> {
-        let writing = self.writing.as_mut().expect("a superblock write came back that nobody made");
+        let writing = self.writing.as_mut().expect("a superblock write completed, but none was pending");
         writing.copies += 1;
         if writing.copies == 1 {
             write_copy(&writing.sup, 1, ops, disk);
             return None;
         }
-        let Writing { sup, change, .. } = self.writing.take().expect("just seen");
+        let Writing { sup, change, .. } = self.writing.take().expect("checked above");
         let Change { marks, cut, restart, files } = change;
         Some(Done { sup, marks, cut, restart, files })
     }
@@ -124,10 +124,10 @@ fn successor(log: &Log, change: &Change) -> Super {
     sup.watermark = log.watermark();
     if let Some(marks) = &change.marks {
         let before = &log.sup().marks;
-        assert!(marks.promised >= before.promised, "a promise is never taken back");
-        assert!(marks.base.index >= before.base.index, "the base never goes back");
-        assert_eq!(marks.boot, before.boot, "only opening counts a boot");
-        assert_eq!(marks.incarnation, before.incarnation, "only formatting draws an incarnation");
+        assert!(marks.promised >= before.promised, "the promised epoch must not decrease");
+        assert!(marks.base.index >= before.base.index, "the base must not decrease");
+        assert_eq!(marks.boot, before.boot, "the boot count must not change while the store runs");
+        assert_eq!(marks.incarnation, before.incarnation, "the incarnation must not change");
         let held = match marks.base.index > before.base.index {
             // Damage below the new base no longer counts, but this disk learns of the base only by these marks.
             true => log.last().max(marks.base.index),

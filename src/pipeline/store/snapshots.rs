@@ -224,7 +224,7 @@ impl Snapshots {
             }
             StoreIn::SnapshotSeal { index, length, seal } => {
                 let file = self.writing.get_mut(&index).filter(|file| !file.leaving)?; // Or it has failed meanwhile.
-                assert_eq!(file.length, length, "snapshot {index} is sealed at another length than it has");
+                assert_eq!(file.length, length, "snapshot {index} differs in length from its seal");
                 let (due, found) = (self.now, sum::Hasher::default());
                 file.sealing = Some(match planted::is(Bug::SkipReadBack) {
                     false => Sealing { seal, checked: 0, due, found, ended: false, tail: None },
@@ -388,7 +388,7 @@ impl Snapshots {
             _ if file.leaving => return self.step(index, ops, disk),
             Ok(block) => block,
             Err(fault) => {
-                tracing::error!("{fault}; the snapshot at {index} is given up, the log stays as it is");
+                tracing::error!("{fault}; the snapshot at {index} is abandoned, the log is kept");
                 self.crowded |= fault.is_no_room();
                 // The file is removed when its other writes have completed: they must not land in the next snapshot, which may
                 // reuse it.

@@ -11,8 +11,8 @@ pub(super) struct Space {
     making: bool,
     /// The last try failed: when to try again.
     blocked: Option<Nanos>,
-    told_full: bool,
-    told_crowded: bool,
+    reported_full: bool,
+    reported_crowded: bool,
 }
 
 impl Store {
@@ -39,13 +39,13 @@ impl Store {
         // snapshot's batch. Another attempt in progress changes nothing.
         let full = free <= kept && (at_limit || self.space.blocked.is_some());
         // During the first attempt nothing is reported: there is no reason yet to refuse writes, or to accept them again.
-        if full != self.space.told_full && (full || free > 0) {
-            self.space.told_full = full;
+        if full != self.space.reported_full && (full || free > 0) {
+            self.space.reported_full = full;
             self.out.push_back(StoreOut::Full(full));
         }
         let crowded = self.space.blocked.is_some() || self.snapshots.is_crowded();
-        if crowded != self.space.told_crowded {
-            self.space.told_crowded = crowded;
+        if crowded != self.space.reported_crowded {
+            self.space.reported_crowded = crowded;
             self.out.push_back(StoreOut::Crowded(crowded));
         }
     }
@@ -68,7 +68,7 @@ impl Store {
             Err(fault) => {
                 if self.space.blocked.is_none() {
                     tracing::warn!(
-                        "{fault}; the log goes on in the segments that it has, free some disk space"
+                        "{fault}; the log continues in its existing segments; free some disk space"
                     );
                 }
                 (self.space.making, self.space.blocked) = (false, Some(now.plus(RETRY)));

@@ -15,7 +15,7 @@ use super::rig::*;
 use super::*;
 
 #[test]
-fn what_is_appended_is_there_after_a_restart() {
+fn appended_batches_survive_a_restart() {
     let params = Params::tiny();
     let mut rig = Rig::new(new_disk(3, &params), &params);
     let written: Vec<Batch> = (0..30).map(|n| rig.append(1, 100 + n * 300)).collect();

@@ -17,14 +17,14 @@ fn a_batch_that_a_peer_asks_for_goes_out_when_the_disk_has_read_it() {
     let sent = |effect: &Effect| matches!(effect, Effect::Send { to: NodeId(1), msg: Msg::Have { batch } } if batch.index() == Index(5));
     assert!(node.poll_effects().any(|effect| sent(&effect)));
     node.on_fetched(Nanos(3), 1, &batches[4..5]);
-    assert!(!node.poll_effects().any(|effect| sent(&effect)), "nobody asked for it twice");
+    assert!(!node.poll_effects().any(|effect| sent(&effect)), "the batch is sent only once");
 }
 
 /// Seeds 232 and 257: a disk was full when the snapshot was due, and the log filled up to its last segment. The next
 /// snapshot came after batches that no longer fitted.
 #[test]
 fn a_log_that_stays_full_asks_for_a_snapshot_in_its_place() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(4000);
     let leader = world.leader();
     let follower = NodeId(leader.0 % 3 + 1);
@@ -41,7 +41,7 @@ fn a_log_that_stays_full_asks_for_a_snapshot_in_its_place() {
 /// Found by reading: a node whose snapshot turned out to be damaged during its election led without a state.
 #[test]
 fn a_node_that_loses_its_state_while_it_stands_does_not_lead() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let gone = world.leader();
     world.cut = vec![gone];
@@ -49,11 +49,11 @@ fn a_node_that_loses_its_state_while_it_stands_does_not_lead() {
     let (first, second) = (NodeId(gone.0 % 3 + 1), NodeId((gone.0 + 1) % 3 + 1));
     world.node(first).on_link_down(now, gone, true);
     world.node(second).on_link_down(now, gone, true);
-    let stands = |world: &Small| world.nodes.iter().find(|node| node.stands().is_some()).map(Replica::me);
+    let stands = |world: &Cluster| world.nodes.iter().find(|node| node.stands().is_some()).map(Replica::me);
     while stands(&world).is_none() {
         assert!(world.step());
     }
-    let candidate = stands(&world).expect("just seen");
+    let candidate = stands(&world).expect("checked above");
     world.node(candidate).on_load_failed(now, Index(0), "it is damaged");
     world.run(1_000);
     assert!(!world.node(candidate).is_leader());
@@ -71,7 +71,7 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     node.on_message(Nanos(2), FIRST, offer);
     let later = node.deadline();
     node.on_tick(later);
-    assert!(node.is_asking());
+    assert!(node.is_campaigning());
     let bytes = vec![0; 8];
     node.on_message(later, FIRST, Msg::Part { epoch: Epoch(1), index: base.index, offset: 0, bytes });
     node.on_message(later, FIRST, Msg::PreVoted { epoch: Epoch(2), granted: true });
@@ -81,7 +81,7 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
 /// Seed 141: the message that a snapshot had been installed was lost with a connection. Later messages acknowledged less
 /// than the snapshot, so the leader waited for ever.
 #[test]
-fn what_a_fetched_snapshot_stands_for_has_arrived() {
+fn batches_in_a_fetched_snapshot_count_as_received() {
     let (mut node, batches) = damaged(&[], &[]);
     append_from_leader(&mut node, &batches[7..]);
     let base = Base { index: Index(12), ..Base::of(batches[7].head()) };
@@ -123,9 +123,9 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
 /// old copy of it would then have been accepted.
 #[test]
 fn a_member_is_not_forgotten_for_the_sake_of_strangers() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
-    let member = world.nodes[0].voice();
+    let member = world.nodes[0].member_id();
     let node = &mut world.nodes[2];
     let standing = |promised| Standing {
         boot: quorate_base::BootCount(9),
@@ -135,8 +135,8 @@ fn a_member_is_not_forgotten_for_the_sake_of_strangers() {
     };
     assert!(node.on_hello(member, standing(90)).is_ok());
     for stranger in 1..200 {
-        let voice = MemberId { id: NodeId(9), incarnation: Incarnation(stranger) };
-        assert!(node.on_hello(voice, standing(1)).is_ok());
+        let sender = MemberId { id: NodeId(9), incarnation: Incarnation(stranger) };
+        assert!(node.on_hello(sender, standing(1)).is_ok());
     }
     assert!(node.on_hello(member, standing(80)).is_err(), "an old copy of its disk was put back");
 }
@@ -144,14 +144,14 @@ fn a_member_is_not_forgotten_for_the_sake_of_strangers() {
 /// Found by reading: a disk restored from an old copy voted again in an epoch that had a leader. For the second leader, this
 /// node cut batches that it had acknowledged to the first.
 #[test]
-fn nobody_follows_two_leaders_of_one_epoch() {
+fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halts = |effects: Vec<Effect>| {
-        let words = |effect| match effect {
+        let reports = |effect| match effect {
             Effect::Halt(why) => Some(why),
             Effect::Store(StoreIn::Cut { after, .. }) => panic!("cuts behind {after}"),
             _ => None,
         };
-        effects.into_iter().find_map(words)
+        effects.into_iter().find_map(reports)
     };
     let append = |prev: &quorate_journal::Batch, batches: &[quorate_journal::Batch]| {
         let prev = LogPoint { index: prev.index(), epoch: prev.head().epoch, chain: prev.chain() };
@@ -176,14 +176,14 @@ fn nobody_follows_two_leaders_of_one_epoch() {
 /// Found by reading: a leader that stopped because of its disk announced it. Therefore the others ignored its refused port,
 /// and waited as long as for a silent leader.
 #[test]
-fn whoever_leads_and_says_that_it_stops_is_replaced_at_once() {
-    let mut world = Small::new(3);
+fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let gone = world.leader();
-    let (now, voice) = (world.now, world.node(gone).voice());
+    let (now, sender) = (world.now, world.node(gone).member_id());
     world.cut = vec![gone];
     for id in (1..=3).map(NodeId).filter(|&id| id != gone) {
-        world.node(id).on_message(now, voice, Msg::Leaving);
+        world.node(id).on_message(now, sender, Msg::Leaving);
     }
     world.run(20);
     assert_ne!(world.leader(), gone);
@@ -192,8 +192,8 @@ fn whoever_leads_and_says_that_it_stops_is_replaced_at_once() {
 /// A follower got no more batches than its disk had written, so its clients were served at the pace of that disk. The
 /// batches that it has in memory are limited nevertheless, and do not count for a majority.
 #[test]
-fn a_follower_has_what_is_new_whatever_its_disk_does() {
-    let mut world = Small::new(3);
+fn a_follower_with_a_slow_disk_receives_new_batches() {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let slow = NodeId(leader.0 % 3 + 1);
@@ -206,14 +206,14 @@ fn a_follower_has_what_is_new_whatever_its_disk_does() {
     let node = world.node(slow);
     assert_eq!((node.commit(), node.last(), node.durable()), (Index(101), Index(101), Index(1)));
     let place = world.node(leader).peers.iter().position(|peer| peer.id == slow).expect("a member");
-    assert_eq!(world.node(leader).peers[place].matched, Index(1), "only its disk's word counts");
+    assert_eq!(world.node(leader).peers[place].matched, Index(1), "only durable batches count");
     for _ in 0..400 {
         world.propose(leader);
         world.settle();
     }
     world.run(5_000);
     let bound = world.node(slow).options.owed_bytes;
-    let (owes, last) = (world.node(slow).owes(), world.node(slow).last());
+    let (owes, last) = (world.node(slow).unwritten_bytes(), world.node(slow).last());
     assert!(owes <= bound && owes > bound - 2 * 4096, "{owes} bytes wait for the disk, up to {last}");
     // The disk works again.
     world.stuck = None;

@@ -51,8 +51,8 @@ fn parts_in_flight_are_limited_by_the_disk() {
 }
 
 #[test]
-fn the_snapshot_that_somebody_fetches_is_held_as_long_as_there_is_room() {
-    let mut world = Small::new(3);
+fn a_snapshot_being_fetched_is_kept_while_there_is_room() {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     for _ in 0..40 {
@@ -75,14 +75,14 @@ fn the_snapshot_that_somebody_fetches_is_held_as_long_as_there_is_room() {
     let next = |node: &Replica, room| node.next_base(0, room).map(|base| base.index);
     assert_eq!(next(node, true), Some(Index(30)));
     node.peers[0].fetch(Index(20), now);
-    node.hold(now);
+    node.track_fetches(now);
     assert_eq!(next(node, true), Some(Index(20)), "it and the log above it stay");
     assert_eq!(next(node, false), Some(Index(30)), "the log is full");
     node.set_floor(Index(30), Index(30));
-    assert_eq!(next(node, true), Some(Index(30)), "so much is not kept for anybody");
+    assert_eq!(next(node, true), Some(Index(30)), "the retention limit applies");
     node.set_floor(Index(30), Index(10));
-    node.hold(now.plus(Nanos::from_millis(60_000)));
-    assert_eq!(next(node, true), Some(Index(30)), "it does not get on");
+    node.track_fetches(now.plus(Nanos::from_millis(60_000)));
+    assert_eq!(next(node, true), Some(Index(30)), "the fetch has stalled");
 }
 
 /// Seed etcd/42002030: a fetch had stalled, so appends were accepted again. Then its last part arrived, and appends were still
@@ -116,15 +116,15 @@ fn a_fetch_whose_last_part_comes_late_holds_appends_up() {
 #[test]
 fn a_leader_keeps_the_snapshot_that_its_state_comes_from() {
     let (mut node, batches) = damaged(&[], &[]);
-    node.stateless = true;
+    node.snapshots.on_state_lost();
     let (base, config) = (Base::of(batches[5].head()), Membership::of_voters(3));
     let offer = Msg::Offer { epoch: Epoch(1), leads: true, base, length: 8, config, config_at: Index(0) };
     node.on_message(Nanos(2), FIRST, offer);
     let part = Msg::Part { epoch: Epoch(1), index: base.index, offset: 0, bytes: vec![0; 8] };
     node.on_message(Nanos(3), FIRST, part);
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
-    node.marked = (node.promised, Some(node.voice()));
-    node.begin_reign(Nanos(5));
+    node.promise.on_marked(&Marks { vote: Some(node.member_id()), ..node.marks() });
+    node.become_leader(Nanos(5));
     assert!(!node.poll_effects().any(|effect| matches!(effect, Effect::Discard(_))));
     node.on_loaded(Nanos(6), base);
     assert!(!node.is_stateless() && node.snapshots().contains(&base));

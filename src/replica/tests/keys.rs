@@ -8,12 +8,12 @@ fn key(id: u8) -> Fingerprint {
     Fingerprint([id; 16])
 }
 
-impl Small {
+impl Cluster {
     /// All nodes have connected, and know each other's keys.
     fn show_keys(&mut self) {
-        let voices: Vec<MemberId> = self.nodes.iter().map(Replica::voice).collect();
+        let voters: Vec<MemberId> = self.nodes.iter().map(Replica::member_id).collect();
         for node in &mut self.nodes {
-            voices.iter().for_each(|&voice| node.note_key(voice, key(voice.id.0)));
+            voters.iter().for_each(|&sender| node.note_key(sender, key(sender.id.0)));
         }
     }
 
@@ -25,7 +25,7 @@ impl Small {
 
 #[test]
 fn keys_are_recorded_once_all_builds_know_of_them() {
-    let mut world = Small::new(4);
+    let mut world = Cluster::new(4);
     world.found(4, &Membership::of_voters(3));
     world.run(3_000);
     let leader = world.leader();
@@ -56,7 +56,7 @@ fn keys_are_recorded_once_all_builds_know_of_them() {
     world.node(leader).begin_plan(now, 0, vec![Step::Voter { id: NodeId(4) }]).unwrap();
     world.run(1_000);
     assert_eq!(world.recorded(leader)[3], (4, Some(key(4))));
-    let fourth = world.node(NodeId(4)).voice();
+    let fourth = world.node(NodeId(4)).member_id();
     assert!(world.node(leader).config().is_voter(fourth));
 
     // Another disk has another key, and the previous key is no longer valid.

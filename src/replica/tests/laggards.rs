@@ -3,8 +3,8 @@
 use super::*;
 
 /// A leader, a follower that was away for 40 batches, and the other follower; all batches are committed and applied.
-fn one_was_away() -> (Small, NodeId, NodeId, NodeId) {
-    let mut world = Small::new(3);
+fn one_was_away() -> (Cluster, NodeId, NodeId, NodeId) {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let (away, other) = (NodeId(leader.0 % 3 + 1), NodeId((leader.0 + 1) % 3 + 1));
@@ -23,7 +23,7 @@ fn one_was_away() -> (Small, NodeId, NodeId, NodeId) {
 /// Found by killing leaders: batches that were read for a follower were the oldest in a full cache, so they were evicted
 /// first, and every message of a few batches cost a read of a megabyte. The leader had no majority for two seconds.
 #[test]
-fn what_the_disk_has_read_for_a_laggard_outlives_a_full_memory() {
+fn batches_read_for_a_laggard_survive_a_full_cache() {
     let (mut world, leader, away, _) = one_was_away();
     world.disk =
         (1..=41).map(|index| world.node(leader).batch(Index(index)).expect("in memory").clone()).collect();
@@ -39,7 +39,7 @@ fn what_the_disk_has_read_for_a_laggard_outlives_a_full_memory() {
 /// Seed 4296: the message that the follower wanted the snapshot was lost with its connection, while the leader's own
 /// connection stayed up, and the leader waited for ever.
 #[test]
-fn who_does_not_fetch_what_it_was_offered_is_asked_anew() {
+fn a_follower_that_ignores_an_offer_is_probed_again() {
     let (mut world, leader, away, other) = one_was_away();
     let now = world.now;
     for id in [leader, other] {
@@ -59,7 +59,7 @@ fn who_does_not_fetch_what_it_was_offered_is_asked_anew() {
 /// Found by reading: a follower that asked for a snapshot got no time to begin the fetch. After a long silence, its next
 /// answer to a heartbeat made the leader believe that the offer was lost.
 #[test]
-fn who_asks_for_a_snapshot_has_a_patience_to_fetch_it() {
+fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     let (mut world, leader, away, other) = one_was_away();
     for id in [leader, other] {
         let base = Base::of(world.node(id).log().head(Index(20)).expect("it is there"));
@@ -67,7 +67,7 @@ fn who_asks_for_a_snapshot_has_a_patience_to_fetch_it() {
         world.node(id).on_snapshot(now, base);
     }
     world.run(1_000); // The nodes learn of each other's snapshots.
-    let (now, from) = (world.now, world.node(away).voice());
+    let (now, from) = (world.now, world.node(away).member_id());
     let node = world.node(leader);
     let place = node.peers.iter().position(|peer| peer.id == away).expect("a member");
     (node.peers[place].moved_at, node.peers[place].matched) = (Nanos(0), Index(1));
@@ -82,7 +82,7 @@ fn who_asks_for_a_snapshot_has_a_patience_to_fetch_it() {
     );
     assert_eq!(node.peers[place].mode, crate::peer::Mode::Snapshot(Index(20)), "it fetches that");
     // Leadership was offered to a node with a full disk again and again, and writes had to wait each time.
-    assert_eq!(node.transfer(now, away), Err(Refusal::NotReady), "nobody waits for it to lead");
+    assert_eq!(node.transfer(now, away), Err(Refusal::NotReady), "it is not chosen as the heir");
 }
 
 #[test]
@@ -113,11 +113,11 @@ fn log_that_a_member_lacks_is_retained_while_there_is_room() {
 
 #[test]
 fn the_leader_counts_what_a_majority_has_room_for() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let [one, other] = [1, 2].map(|step| NodeId((leader.0 - 1 + step) % 3 + 1));
-    let room = |world: &mut Small, sizes: [u64; 3]| {
+    let room = |world: &mut Cluster, sizes: [u64; 3]| {
         for (id, size) in [leader, one, other].into_iter().zip(sizes) {
             world.node(id).set_capacity(size);
         }
@@ -125,7 +125,7 @@ fn the_leader_counts_what_a_majority_has_room_for() {
         let now = world.now;
         world.node(leader).capacity_of_majority(now)
     };
-    assert_eq!(room(&mut world, [700, 0, 500]), 500, "one full disk holds up nobody");
+    assert_eq!(room(&mut world, [700, 0, 500]), 500, "one full disk does not limit the cluster");
     assert_eq!(room(&mut world, [0, 800, 500]), 500, "the leader's neither");
     assert_eq!(room(&mut world, [700, 0, 0]), 0);
     // A node that is away counts as having no room.

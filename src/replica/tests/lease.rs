@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::core::State;
-use crate::lease::Heard;
+use crate::lease::LeaseContact;
 
 const MS: u64 = 1_000_000;
 
-impl Small {
+impl Cluster {
     /// Three nodes with the lease switched on: the leader, which has the lease, and the other two.
-    fn leased() -> (Small, NodeId, [NodeId; 2]) {
-        let mut world = Small::new(3);
+    fn leased() -> (Cluster, NodeId, [NodeId; 2]) {
+        let mut world = Cluster::new(3);
         world.nodes.iter_mut().for_each(|node| node.options.timing.lease = true);
         world.run(4000);
         let leader = world.leader();
@@ -32,7 +32,7 @@ impl Small {
 
 #[test]
 fn a_leader_that_was_answered_reads_alone_and_only_for_so_long() {
-    let (mut world, leader, _) = Small::leased();
+    let (mut world, leader, _) = Cluster::leased();
     world.cut = vec![leader]; // From here on it receives no messages.
     assert!(world.reads_alone(leader, 1));
     world.now = Nanos(world.now.0 + 500 * MS);
@@ -45,7 +45,7 @@ fn a_leader_that_was_answered_reads_alone_and_only_for_so_long() {
 /// had ended.
 #[test]
 fn a_read_waits_for_a_later_look_at_the_clock() {
-    let (mut world, leader, _) = Small::leased();
+    let (mut world, leader, _) = Cluster::leased();
     let now = world.now;
     let node = world.node(leader);
     node.read(now, 1);
@@ -59,11 +59,11 @@ fn a_read_waits_for_a_later_look_at_the_clock() {
 
 #[test]
 fn a_refused_port_does_not_end_what_binds_a_follower() {
-    let (mut world, leader, [one, two]) = Small::leased();
+    let (mut world, leader, [one, two]) = Cluster::leased();
     world.cut = vec![leader];
-    let heard = world.now;
+    let last_contact = world.now;
     for follower in [one, two] {
-        world.node(follower).on_link_down(heard, leader, true);
+        world.node(follower).on_link_down(last_contact, leader, true);
     }
     world.run(700);
     assert!(world.nodes.iter().all(|node| node.me() == leader || !node.is_leader()), "{:?}", world.now);
@@ -73,8 +73,8 @@ fn a_refused_port_does_not_end_what_binds_a_follower() {
 
 /// Without the lease, a refused port leads to a new leader at once.
 #[test]
-fn without_the_lease_a_refused_port_is_news() {
-    let mut world = Small::new(3);
+fn without_the_lease_a_refused_port_starts_an_election() {
+    let mut world = Cluster::new(3);
     world.run(4000);
     let leader = world.leader();
     world.cut = vec![leader];
@@ -87,20 +87,20 @@ fn without_the_lease_a_refused_port_is_news() {
 }
 
 #[test]
-fn a_node_that_has_just_started_helps_nobody_for_a_while() {
-    let (mut world, leader, [one, two]) = Small::leased();
+fn a_restarted_node_waits_before_it_votes() {
+    let (mut world, leader, [one, two]) = Cluster::leased();
     let now = world.now;
     world.cut = vec![leader];
     // After a restart the node knows of no leader; the other one has waited long enough, and asks for its vote.
-    world.nodes[one.0 as usize - 1].listened = Heard::at_start(now);
+    world.nodes[one.0 as usize - 1].lease_contact = LeaseContact::at_start(now);
     let (epoch, last_entry) = (Epoch(world.node(two).promised().0 + 1), world.node(two).last_entry());
-    let voice = world.node(two).voice();
+    let sender = world.node(two).member_id();
     let ask = Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: false, lost: None });
     world.node(one).state = State::Follower { leader: None };
-    world.node(one).on_message(now, voice, ask.clone());
+    world.node(one).on_message(now, sender, ask.clone());
     assert!(world.node(one).promised() < epoch, "it is bound by what it may have said before");
     world.node(one).on_tick(Nanos(now.0 + 10 * MS));
-    world.node(one).on_message(Nanos(now.0 + 1000 * MS), voice, ask);
+    world.node(one).on_message(Nanos(now.0 + 1000 * MS), sender, ask);
     assert_eq!(world.node(one).promised(), epoch);
 }
 
@@ -108,25 +108,26 @@ fn a_node_that_has_just_started_helps_nobody_for_a_while() {
 /// announced the epoch, the candidate got the vote, and led while the previous leader still answered reads by its
 /// lease.
 #[test]
-fn whoever_is_bound_votes_for_nobody_in_an_epoch_that_it_knows_either() {
-    let (mut world, leader, [one, two]) = Small::leased();
+fn a_bound_node_does_not_vote_even_in_a_promised_epoch() {
+    let (mut world, leader, [one, two]) = Cluster::leased();
     let now = world.now;
     world.cut = vec![leader];
     let epoch = Epoch(world.node(two).promised().0 + 1);
-    let (last_entry, voice) = (world.node(two).last_entry(), world.node(two).voice());
-    let word = Msg::Voted { epoch, granted: false, word: Word { last_entry, ..Word::default() } };
-    world.node(one).on_message(now, voice, word);
+    let (last_entry, sender) = (world.node(two).last_entry(), world.node(two).member_id());
+    let report =
+        Msg::Voted { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
+    world.node(one).on_message(now, sender, report);
     assert_eq!(world.node(one).promised(), epoch);
     let ask = |transfer| Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer, lost: None });
-    world.node(one).on_message(now, voice, ask(false));
+    world.node(one).on_message(now, sender, ask(false));
     assert_eq!(world.node(one).vote(), None);
-    world.node(one).on_message(now, voice, ask(true));
-    assert_eq!(world.node(one).vote(), Some(voice), "the leader has sent this one");
+    world.node(one).on_message(now, sender, ask(true));
+    assert_eq!(world.node(one).vote(), Some(sender), "the leader has sent this one");
 }
 
 #[test]
-fn a_lease_ends_when_an_heir_is_told() {
-    let (mut world, leader, [heir, _]) = Small::leased();
+fn a_transfer_ends_the_lease() {
+    let (mut world, leader, [heir, _]) = Cluster::leased();
     let now = world.now;
     let node = world.node(leader);
     node.transfer(now, heir).unwrap();
@@ -140,8 +141,8 @@ fn a_lease_ends_when_an_heir_is_told() {
 }
 
 #[test]
-fn who_has_the_lease_off_binds_itself_to_nobody() {
-    let (mut world, leader, [one, two]) = Small::leased();
+fn a_node_with_the_lease_off_is_not_bound() {
+    let (mut world, leader, [one, two]) = Cluster::leased();
     for follower in [one, two] {
         world.node(follower).options.timing.lease = false;
     }
@@ -155,8 +156,8 @@ fn who_has_the_lease_off_binds_itself_to_nobody() {
 /// Seed 352: a read that arrived under the lease, and was processed after the lease had expired, asked for a new
 /// clock reading again and again.
 #[test]
-fn a_read_that_a_lease_did_not_live_to_answer_goes_the_long_way() {
-    let (mut world, leader, _) = Small::leased();
+fn a_read_needs_a_probe_after_the_lease_expires() {
+    let (mut world, leader, _) = Cluster::leased();
     world.cut = vec![leader];
     let later = Nanos(world.now.0 + 800 * MS);
     let now = world.now;

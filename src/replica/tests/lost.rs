@@ -21,7 +21,7 @@ fn sends(node: &mut Replica) -> Vec<Msg> {
 
 /// Seed 9132: two nodes had lost different slots, and each had the batch that the other lacked, above its own lost slot.
 #[test]
-fn a_batch_above_a_lost_slot_is_given_to_whoever_asks() {
+fn a_batch_above_a_lost_slot_is_sent_on_request() {
     let (mut node, batches) = damaged(&[], &[3]);
     node.on_message(Nanos(1), FIRST, Msg::Ask { index: Index(3) });
     assert!(sends(&mut node).is_empty(), "that one it has not got");
@@ -34,11 +34,11 @@ fn a_batch_above_a_lost_slot_is_given_to_whoever_asks() {
 
 /// Seed 9780: the only node whose log allowed it to lead had lost its snapshot, and only leaders offered snapshots.
 #[test]
-fn a_snapshot_comes_from_anybody_where_nobody_leads() {
+fn without_a_leader_any_node_offers_a_snapshot() {
     let (mut giver, _) = damaged(&[], &[]);
     let base = base_at(&giver, 6);
     giver.on_snapshot(Nanos(1), base);
-    giver.recycle = base.index;
+    giver.retention.on_leader_report(base.index, Index(0));
     sends(&mut giver);
     giver.on_message(Nanos(1), FIRST, Msg::Need { epoch: Epoch(1), above: Index(0) });
     let offers = sends(&mut giver);
@@ -52,24 +52,24 @@ fn a_snapshot_comes_from_anybody_where_nobody_leads() {
     sends(&mut taker);
     taker.on_message(Nanos(2), FIRST, offer);
     assert!(sends(&mut taker).iter().any(|msg| matches!(msg, Msg::Want { index: Index(6), .. })));
-    assert_eq!(taker.leader(), None, "whoever gives it does not lead by that");
+    assert_eq!(taker.leader(), None, "an offer does not make its sender the leader");
     let bytes = vec![0; install::PART];
     taker.on_message(Nanos(3), FIRST, Msg::Part { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
 #[test]
-#[should_panic(expected = "no other member has a whole one")]
-fn when_every_snapshot_is_lost_somebody_says_so() {
-    let mut world = Small::new(3);
-    world.nodes.iter_mut().for_each(|node| node.stateless = true);
+#[should_panic(expected = "no other member has an intact copy")]
+fn the_loss_of_every_snapshot_is_reported() {
+    let mut world = Cluster::new(3);
+    world.nodes.iter_mut().for_each(|node| node.snapshots.on_state_lost());
     world.run(20_000);
 }
 
 /// Seed 39.
 #[test]
 fn alone_a_node_without_its_snapshot_says_so() {
-    let mut world = Small::new(1);
-    world.nodes[0].stateless = true;
+    let mut world = Cluster::new(1);
+    world.nodes[0].snapshots.on_state_lost();
     let deadline = world.nodes[0].deadline();
     world.nodes[0].on_tick(deadline);
     assert!(world.nodes[0].poll_effects().any(|effect| matches!(effect, Effect::Halt(_))));
@@ -78,7 +78,7 @@ fn alone_a_node_without_its_snapshot_says_so() {
 /// Seed 1191.
 #[test]
 fn no_change_of_members_goes_into_a_full_log() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let now = world.now;
@@ -93,7 +93,7 @@ fn no_change_of_members_goes_into_a_full_log() {
 /// Seed 7028: a batch that the leader cannot commit without this node is taken in the end; others are not.
 #[test]
 fn a_full_log_takes_what_is_not_decided_after_a_while() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let others: Vec<NodeId> = [1, 2, 3].map(NodeId).into_iter().filter(|&id| id != leader).collect();
@@ -104,7 +104,7 @@ fn a_full_log_takes_what_is_not_decided_after_a_while() {
     assert!(others.iter().all(|&id| world.node(id).last() < index));
     world.run(4_000);
     let leader = world.leader();
-    assert!(world.node(leader).commit() >= index, "both had to take it, or nobody could have decided");
+    assert!(world.node(leader).commit() >= index, "both had to take it, or it could not commit");
 }
 
 /// Found by reading: a node waited for ever for a slot that it had lost below a snapshot up to which all others had
@@ -147,7 +147,7 @@ fn a_snapshot_that_cannot_be_loaded_is_asked_for_again() {
 }
 
 /// A voter of three whose log begins after `base`, with the snapshot at `base` lost.
-fn bereft(world: &Small, id: u8, base: usize, slots: &[SlotState]) -> Replica {
+fn with_losses(world: &Cluster, id: u8, base: usize, slots: &[SlotState]) -> Replica {
     let batches = unknown::chain_of(8);
     let fresh = world.formatted(NodeId(id), Incarnation(id.into()), Membership::of_voters(3), 3);
     let mut marks = Marks { promised: Epoch(1), ..fresh.marks() };
@@ -164,13 +164,13 @@ fn bereft(world: &Small, id: u8, base: usize, slots: &[SlotState]) -> Replica {
 /// Seed 5100002789 of the worlds with sessions: two nodes had lost the snapshots under their logs and could not lead; the
 /// third had its state and a shorter log. Together they had everything, but they held elections for ever.
 #[test]
-fn whoever_lost_its_state_leads_until_one_that_has_a_state_has_the_log() {
+fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let here = SlotState::Present;
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.nodes = vec![
-        bereft(&world, 1, 4, &[here; 4]),
-        bereft(&world, 2, 0, &[here; 5]),
-        bereft(&world, 3, 3, &[here; 4]),
+        with_losses(&world, 1, 4, &[here; 4]),
+        with_losses(&world, 2, 0, &[here; 5]),
+        with_losses(&world, 3, 3, &[here; 4]),
     ];
     world.disk = unknown::chain_of(8);
     world.run(10_000);
@@ -182,11 +182,11 @@ fn whoever_lost_its_state_leads_until_one_that_has_a_state_has_the_log() {
 
 /// Found by reading: a node that could not lead refused the one that could, because its log was as good and its id higher.
 #[test]
-fn whoever_cannot_lead_stands_in_nobodys_way() {
+fn a_node_that_cannot_lead_yields() {
     let here = SlotState::Present;
-    let mut world = Small::new(3);
-    world.nodes[0] = bereft(&world, 1, 0, &[here; 8]);
-    world.nodes[2] = bereft(&world, 3, 4, &[here; 4]);
+    let mut world = Cluster::new(3);
+    world.nodes[0] = with_losses(&world, 1, 0, &[here; 8]);
+    world.nodes[2] = with_losses(&world, 3, 4, &[here; 4]);
     world.cut = vec![NodeId(2)];
     world.run(20_000);
     assert_eq!(world.leader(), NodeId(1));
@@ -196,7 +196,7 @@ fn whoever_cannot_lead_stands_in_nobodys_way() {
 #[test]
 fn slow_disks_elect_a_leader() {
     for ms in [1_000, 3_000, 9_000] {
-        let mut world = Small::new(3);
+        let mut world = Cluster::new(3);
         world.slow = Nanos::from_millis(ms);
         world.run(ms * 12);
         world.leader();
@@ -206,36 +206,36 @@ fn slow_disks_elect_a_leader() {
 /// Each node has a loss that another could have repaired, but none can lead: one has lost a batch, another the snapshot
 /// that covers it, and the third had neither yet. All waited, and none reported why.
 #[test]
-fn a_cluster_that_nobody_can_lead_says_so_once() {
+fn an_impasse_is_reported_once() {
     let (here, lost) = (SlotState::Present, SlotState::Unknown { torn: false });
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.nodes = vec![
-        bereft(&world, 1, 0, &[here, here, here, here, lost, here, here, here]),
-        bereft(&world, 2, 6, &[here, here]),
-        bereft(&world, 3, 0, &[here, here, here]),
+        with_losses(&world, 1, 0, &[here, here, here, here, lost, here, here, here]),
+        with_losses(&world, 2, 6, &[here, here]),
+        with_losses(&world, 3, 0, &[here, here, here]),
     ];
     world.run(20_000);
-    assert_eq!(world.told.len(), world.nodes.iter().filter(|node| node.impasse().is_some()).count());
-    assert!(!world.told.is_empty(), "somebody says it");
-    for told in &world.told {
-        for word in
+    assert_eq!(world.logged.len(), world.nodes.iter().filter(|node| node.impasse().is_some()).count());
+    assert!(!world.logged.is_empty(), "a node reports the impasse");
+    for logged in &world.logged {
+        for text in
             ["node 1 has lost batch 5", "node 2 has lost the snapshot", "node 3 ends at batch 3", "restore"]
         {
-            assert!(told.contains(word), "{told}");
+            assert!(logged.contains(text), "{logged}");
         }
     }
     // The situation has changed, and still no node can lead: that is reported again.
-    let before = world.told.len();
+    let before = world.logged.len();
     world.cut = vec![NodeId(3)];
     world.run(20_000);
     assert!(
-        world.told.len() > before && world.told[before].contains("node 3 does not answer"),
+        world.logged.len() > before && world.logged[before].contains("node 3 does not answer"),
         "{:?}",
-        world.told
+        world.logged
     );
     // The disk works again.
     world.cut.clear();
-    world.nodes[1].stateless = false;
+    world.nodes[1].snapshots.on_state_installed();
     world.run(20_000);
     assert!(world.nodes[1].is_leader());
     assert!(world.nodes.iter().all(|node| node.impasse().is_none()));
@@ -244,20 +244,20 @@ fn a_cluster_that_nobody_can_lead_says_so_once() {
 /// Nodes that wait for a majority to return know no more than that: they report nothing about logs.
 #[test]
 fn a_minority_does_not_judge() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     world.cut = vec![leader, NodeId(leader.0 % 3 + 1)];
     world.run(20_000);
-    assert!(world.told.is_empty(), "{:?}", world.told);
+    assert!(world.logged.is_empty(), "{:?}", world.logged);
 }
 
 /// Found by reading: a node that had lost the snapshot under its log asked for any snapshot. It was offered one below the
 /// start of its log, could not use it, and no newer one was made.
 #[test]
 fn a_lost_state_is_asked_for_from_where_the_log_begins() {
-    let world = Small::new(3);
-    let mut node = bereft(&world, 1, 4, &[SlotState::Present; 4]);
+    let world = Cluster::new(3);
+    let mut node = with_losses(&world, 1, 4, &[SlotState::Present; 4]);
     let deadline = node.deadline();
     node.on_tick(deadline);
     let above = |msg: &Msg| if let Msg::Need { above, .. } = msg { Some(*above) } else { None };

@@ -6,20 +6,9 @@ use super::*;
 
 const OTHER: Incarnation = Incarnation(33);
 
-impl Small {
-    /// Node `id` returns with an empty disk, formatted to join.
-    fn wipe(&mut self, id: NodeId, incarnation: Incarnation) {
-        let count = self.nodes.len() as u8;
-        *self.node(id) = self.formatted(id, incarnation, Membership::default(), count);
-        for other in (1..=count).map(NodeId).filter(|&other| other != id) {
-            let now = self.now;
-            self.node(other).on_link_down(now, id, false);
-            self.node(other).on_link_up(now, id);
-        }
-    }
-
-    fn voice(&self, id: u8) -> MemberId {
-        self.nodes[usize::from(id) - 1].voice()
+impl Cluster {
+    fn member_id(&self, id: u8) -> MemberId {
+        self.nodes[usize::from(id) - 1].member_id()
     }
 
     /// The answers of node `at` to a message from `from`.
@@ -27,15 +16,15 @@ impl Small {
         let now = self.now;
         let node = self.node(at);
         node.on_message(now, from, msg);
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         loop {
             let effects: Vec<Effect> = node.poll_effects().collect();
             if effects.is_empty() {
-                return said;
+                return sent;
             }
             for effect in effects {
                 match effect {
-                    Effect::Send { msg, .. } => said.push(msg),
+                    Effect::Send { msg, .. } => sent.push(msg),
                     Effect::Store(StoreIn::Mark(marks)) => node.on_marked(now, &marks),
                     _ => {}
                 }
@@ -48,8 +37,8 @@ fn learner(id: u8, incarnation: Incarnation) -> Step {
     Step::Learner { id: NodeId(id), incarnation, address: String::new() }
 }
 
-fn grants(said: &[Msg]) -> bool {
-    said.iter()
+fn grants(sent: &[Msg]) -> bool {
+    sent.iter()
         .any(|msg| matches!(msg, Msg::Voted { granted: true, .. } | Msg::PreVoted { granted: true, .. }))
 }
 
@@ -57,7 +46,7 @@ fn grants(said: &[Msg]) -> bool {
 /// as permission to vote, in an epoch in which its former disk had already voted.
 #[test]
 fn a_wiped_voter_gives_no_vote_until_the_log_names_its_new_disk() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let third = NodeId(if leader == NodeId(3) { 2 } else { 3 });
@@ -66,7 +55,7 @@ fn a_wiped_voter_gives_no_vote_until_the_log_names_its_new_disk() {
     let steps = vec![learner(third.0, Incarnation(third.0.into())), Step::Voter { id: third }];
     world.node(leader).begin_plan(now, 0, steps).unwrap();
     world.run(300);
-    let former = world.voice(third.0);
+    let former = world.member_id(third.0);
     assert!(world.node(leader).config().is_voter(former));
 
     world.wipe(third, OTHER);
@@ -77,9 +66,9 @@ fn a_wiped_voter_gives_no_vote_until_the_log_names_its_new_disk() {
         Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: true, lost: None }),
     ];
     for ask in asks {
-        let from = world.node(leader).voice();
-        let said = world.answers(third, from, ask.clone());
-        assert!(!grants(&said), "{ask:?} was granted: {said:?}");
+        let from = world.node(leader).member_id();
+        let sent = world.answers(third, from, ask.clone());
+        assert!(!grants(&sent), "{ask:?} was granted: {sent:?}");
     }
     assert!(world.node(third).promised() < epoch, "it has promised nothing either");
 
@@ -89,23 +78,23 @@ fn a_wiped_voter_gives_no_vote_until_the_log_names_its_new_disk() {
         .begin_plan(now, 0, vec![learner(third.0, Incarnation::OPEN), Step::Voter { id: third }])
         .unwrap();
     world.run(1_000);
-    let (old, new) = (former, world.voice(third.0));
+    let (old, new) = (former, world.member_id(third.0));
     for node in &world.nodes {
         assert!(node.config().is_voter(new) && !node.config().names(old), "node {}", node.me());
     }
-    let from = world.node(leader).voice();
-    let said = world.answers(
+    let from = world.node(leader).member_id();
+    let sent = world.answers(
         third,
         from,
         Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: true, lost: None }),
     );
-    assert!(grants(&said), "{said:?}");
+    assert!(grants(&sent), "{sent:?}");
 }
 
 /// Answers of a disk that the configuration does not name are never counted.
 #[test]
 fn acknowledgements_and_answers_of_a_stranger_count_for_nothing() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|&id| id != leader).collect();
@@ -130,7 +119,7 @@ fn acknowledgements_and_answers_of_a_stranger_count_for_nothing() {
     assert!(world.node(leader).commit() < index, "committed by a stranger");
     assert_eq!(world.node(leader).counts.strangers, 1);
     // The same message from the member counts.
-    let member = world.voice(others[0].0);
+    let member = world.member_id(others[0].0);
     world.answers(leader, member, acked(99));
     assert_eq!(world.node(leader).commit(), index);
 }
@@ -138,7 +127,7 @@ fn acknowledgements_and_answers_of_a_stranger_count_for_nothing() {
 /// One vote per epoch: another disk of the same node is another candidate.
 #[test]
 fn a_vote_is_for_an_incarnation() {
-    let mut world = Small::new(5);
+    let mut world = Cluster::new(5);
     let (epoch, last_entry) = (Epoch(9), LastEntry { history: Epoch(8), last: Index(9) });
     let vote = Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: true, lost: None });
     let first = MemberId { id: NodeId(3), incarnation: Incarnation(3) };
@@ -151,7 +140,7 @@ fn a_vote_is_for_an_incarnation() {
 /// A disk was restored from an old copy: its node has forgotten promises and batches, and its messages are refused.
 #[test]
 fn an_old_copy_of_a_disk_is_refused() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let other = NodeId(leader.0 % 3 + 1);
@@ -159,16 +148,16 @@ fn an_old_copy_of_a_disk_is_refused() {
         world.propose(leader);
     }
     world.run(500);
-    let (voice, epoch) = (world.voice(other.0), world.node(leader).promised());
+    let (sender, epoch) = (world.member_id(other.0), world.node(leader).promised());
     let good = Standing { boot: BootCount(7), promised: epoch, last: Index(6), newest: 1 };
-    world.node(leader).on_hello(voice, good).unwrap();
+    world.node(leader).on_hello(sender, good).unwrap();
     for bad in [
         Standing { boot: BootCount(6), ..good },
         Standing { promised: Epoch(epoch.0 - 1), ..good },
         Standing { last: Index(4), ..good },
     ] {
-        let why = world.node(leader).on_hello(voice, bad).unwrap_err();
-        assert!(why.contains("was put back"), "{why}");
+        let why = world.node(leader).on_hello(sender, bad).unwrap_err();
+        assert!(why.contains("restored from an old copy"), "{why}");
         let commit = world.node(leader).commit();
         let now = world.now;
         world.cut = vec![NodeId(1), NodeId(2), NodeId(3)];
@@ -177,16 +166,16 @@ fn an_old_copy_of_a_disk_is_refused() {
         let (received, durable) = (commit.next(), commit.next());
         let msg =
             Msg::Appended { epoch, probe: 1, received, durable, snapshot: Index(0), binds: 0, capacity: 0 };
-        world.node(leader).on_message(now, voice, msg);
+        world.node(leader).on_message(now, sender, msg);
         assert_eq!(world.node(leader).commit(), commit, "it was refused and counts all the same");
         world.cut.clear();
         let last = world.node(other).last();
-        world.node(leader).on_hello(voice, Standing { last, ..good }).unwrap();
+        world.node(leader).on_hello(sender, Standing { last, ..good }).unwrap();
         world.run(200);
     }
     // A new disk of the same node has another incarnation, for which nothing is remembered.
     let fresh = Standing { boot: BootCount(8), promised: Epoch(0), last: Index(0), newest: 1 };
-    world.node(leader).on_hello(MemberId { incarnation: OTHER, ..voice }, fresh).unwrap();
+    world.node(leader).on_hello(MemberId { incarnation: OTHER, ..sender }, fresh).unwrap();
 }
 
 /// Founders that were formatted separately: no node leads before all have connected; then the log records their
@@ -194,7 +183,7 @@ fn an_old_copy_of_a_disk_is_refused() {
 #[test]
 fn founders_with_unknown_incarnations_meet_first() {
     let open = |id| Member::new(NodeId(id), Incarnation::OPEN, Role::Voter, "");
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.found(3, &Membership::new((1..=3).map(open).collect()));
     world.cut = vec![NodeId(3)];
     world.run(5_000);
@@ -220,7 +209,7 @@ fn founders_with_unknown_incarnations_meet_first() {
 /// A replacement in one request: the leader that began it fails after the first step, and the next leader continues.
 #[test]
 fn a_plan_outlives_its_leader() {
-    let mut world = Small::new(4);
+    let mut world = Cluster::new(4);
     world.found(4, &Membership::of_voters(3));
     world.wipe(NodeId(4), Incarnation(4));
     world.run(3_000);
@@ -250,7 +239,7 @@ fn a_plan_outlives_its_leader() {
 
 #[test]
 fn an_impossible_plan_is_refused_whole_and_one_under_way_can_be_given_up() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let (leader, now) = (world.leader(), world.now);
     let node = world.node(leader);
@@ -269,8 +258,8 @@ fn an_impossible_plan_is_refused_whole_and_one_under_way_can_be_given_up() {
 
 /// If one of three voters is dead, a living one cannot be removed, but the dead one can.
 #[test]
-fn nobody_is_removed_whom_the_others_need() {
-    let mut world = Small::new(3);
+fn a_removal_that_breaks_the_quorum_is_refused() {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
     let [dead, alive] = [leader.0 % 3 + 1, (leader.0 + 1) % 3 + 1].map(NodeId);
@@ -285,9 +274,9 @@ fn nobody_is_removed_whom_the_others_need() {
 /// A removed node learns of its removal, whether it was connected or comes back later. No other node believes that it was
 /// removed, whatever strangers say.
 #[test]
-fn who_is_removed_learns_of_it() {
+fn a_member_learns_of_its_removal() {
     for is_away in [false, true] {
-        let mut world = Small::new(4);
+        let mut world = Cluster::new(4);
         world.run(3_000);
         let leader = world.leader();
         let gone = NodeId(leader.0 % 4 + 1);
@@ -311,8 +300,8 @@ fn who_is_removed_learns_of_it() {
 }
 
 #[test]
-fn who_never_comes_is_removed_and_who_moves_keeps_its_vote() {
-    let mut world = Small::new(3);
+fn an_absent_joiner_can_be_removed_and_a_moved_member_keeps_its_vote() {
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let (leader, now) = (world.leader(), world.now);
     let newcomer = vec![learner(9, Incarnation::OPEN), Step::Voter { id: NodeId(9) }];
@@ -339,7 +328,7 @@ fn who_never_comes_is_removed_and_who_moves_keeps_its_vote() {
 /// minority of them.
 #[test]
 fn a_change_of_voters_is_decided_by_both_majorities() {
-    let mut world = Small::new(4);
+    let mut world = Cluster::new(4);
     world.run(3_000);
     let leader = world.leader();
     let others: Vec<NodeId> = (1..=4).map(NodeId).filter(|&id| id != leader).collect();
@@ -359,7 +348,7 @@ fn a_change_of_voters_is_decided_by_both_majorities() {
 /// after a restart a majority of the earlier members was needed to prove it.
 #[test]
 fn a_change_that_was_decided_without_this_disk_is_marked_when_the_disk_has_it() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let slow = world.leader();
     world.stuck = Some(slow);

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The followers that the leader asks to answer at once.
-fn asked(world: &mut Small, leader: NodeId) -> Vec<NodeId> {
+fn asked(world: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
     let now = world.now;
     world.node(leader).flush(now);
     let asks = world.node(leader).out.iter().filter_map(|effect| match effect {
@@ -15,10 +15,10 @@ fn asked(world: &mut Small, leader: NodeId) -> Vec<NodeId> {
 
 #[test]
 fn a_lone_read_asks_one_follower_and_the_other_if_that_one_is_late() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
-    let read = |world: &mut Small, id| {
+    let read = |world: &mut Cluster, id| {
         let now = world.now;
         world.node(leader).read(now, id);
         let asked = asked(world, leader);
@@ -35,5 +35,5 @@ fn a_lone_read_asks_one_follower_and_the_other_if_that_one_is_late() {
     world.settle();
     assert!(world.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", world.reads);
     let (next, answered) = read(&mut world, 3);
-    assert!(answered && next != quick, "whoever kept a read waiting is not asked first: {next:?}");
+    assert!(answered && next != quick, "a slow follower is not probed first: {next:?}");
 }

@@ -5,7 +5,7 @@ use quorate_base::{Member, MemberChange, Membership, Role};
 
 use super::*;
 
-impl Small {
+impl Cluster {
     fn tell(&mut self, at: NodeId, from: MemberId, msg: Msg) {
         let now = self.now;
         self.node(at).on_message(now, from, msg);
@@ -33,13 +33,13 @@ impl Small {
 }
 
 /// All messages that can raise a node's epoch.
-fn words(epoch: Epoch) -> Vec<Msg> {
+fn messages(epoch: Epoch) -> Vec<Msg> {
     let last_entry = LastEntry { history: epoch, last: Index(1 << 40) };
     let (probe, binds, capacity) = (1, 0, 0);
     vec![
         Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: true, lost: None }),
         Msg::Vote(Vote { epoch, last_entry, resolve: true, transfer: true, lost: None }),
-        Msg::Voted { epoch, granted: true, word: Word { last_entry, ..Word::default() } },
+        Msg::Voted { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
         Msg::Append(Append { epoch, probe, answer: true, ..Append::default() }),
         Msg::Appended {
             epoch,
@@ -66,39 +66,39 @@ fn words(epoch: Epoch) -> Vec<Msg> {
 /// A single vote in epoch 2^64 - 1 ended a cluster for good: no leader could follow, and a restart did not help. A removed
 /// member, or another disk of a member, could depose the leader as often as it liked.
 #[test]
-fn who_is_no_member_raises_no_epoch() {
-    let mut world = Small::new(4);
+fn a_stranger_cannot_raise_the_epoch() {
+    let mut world = Cluster::new(4);
     world.run(3_000);
     world.change(|config| config.without(NodeId(4)));
     let leader = world.leader();
     let before = world.node(leader).promised();
     let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
     let other_disk = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
-    for voice in [removed, other_disk, MemberId { id: NodeId(4), incarnation: Incarnation(9) }] {
+    for sender in [removed, other_disk, MemberId { id: NodeId(4), incarnation: Incarnation(9) }] {
         for epoch in [before.0 + 1, 1 << 30, 1 << 62, u64::MAX] {
-            for msg in words(Epoch(epoch)) {
-                (1..=3).for_each(|id| world.tell(NodeId(id), voice, msg.clone()));
+            for msg in messages(Epoch(epoch)) {
+                (1..=3).for_each(|id| world.tell(NodeId(id), sender, msg.clone()));
             }
         }
     }
     world.run(1_000);
     assert_eq!((world.leader(), world.node(leader).promised()), (leader, before));
     assert!(
-        world.told.iter().any(|said| said.contains("node 4 (0000000000000004) is not listened to")),
+        world.logged.iter().any(|sent| sent.contains("ignoring node 4 (0000000000000004)")),
         "{:?}",
-        world.told
+        world.logged
     );
 }
 
 /// The made-up configuration made others accept its messages, and the leader carried out its orders.
 #[test]
 fn a_removed_member_cannot_order_anything_by_a_configuration_that_it_has_made_up() {
-    let mut world = Small::new(4);
+    let mut world = Cluster::new(4);
     world.run(3_000);
     world.change(|config| config.without(NodeId(4)));
     let (leader, now) = (world.leader(), world.now);
     let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
-    let member = world.node(NodeId(leader.0 % 3 + 1)).voice();
+    let member = world.node(NodeId(leader.0 % 3 + 1)).member_id();
     let config = Membership::of_voters(4);
     world.tell(leader, removed, Msg::Membership { epoch: Epoch(99), at: Index(99), config });
     let order = || Msg::Change { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
@@ -108,21 +108,21 @@ fn a_removed_member_cannot_order_anything_by_a_configuration_that_it_has_made_up
 
 #[test]
 fn no_member_leaps_to_an_epoch_that_no_elections_explain() {
-    let mut world = Small::new(3);
+    let mut world = Cluster::new(3);
     world.run(3_000);
     let (leader, before) = (world.leader(), world.node(world.leader()).promised());
-    let member = world.node(NodeId(leader.0 % 3 + 1)).voice();
-    for msg in words(Epoch(1 << 62)) {
+    let member = world.node(NodeId(leader.0 % 3 + 1)).member_id();
+    for msg in messages(Epoch(1 << 62)) {
         world.tell(leader, member, msg);
     }
     assert_eq!((world.leader(), world.node(leader).promised()), (leader, before));
-    assert!(world.told.iter().any(|said| said.contains("no elections explain")), "{:?}", world.told);
+    assert!(world.logged.iter().any(|sent| sent.contains("implausibly far ahead")), "{:?}", world.logged);
 }
 
 /// If nodes accepted only the members that their own log names, such a cluster would stay without a leader for good.
 #[test]
-fn who_slept_through_changes_of_members_elects_those_it_does_not_know() {
-    let mut world = Small::new(5);
+fn a_node_that_missed_membership_changes_votes_for_new_members() {
+    let mut world = Cluster::new(5);
     world.found(5, &Membership::of_voters(3));
     world.run(3_000);
     if world.leader() == NodeId(3) {

@@ -19,8 +19,8 @@ pub(crate) fn chain_of(count: u64) -> Vec<Batch> {
 }
 
 /// Three nodes that restart with eight batches of epoch 1; `last` is the state of the eighth batch on each.
-fn after_power_loss(last: [Option<SlotState>; 3]) -> Small {
-    let mut world = Small::new(3);
+fn after_power_loss(last: [Option<SlotState>; 3]) -> Cluster {
+    let mut world = Cluster::new(3);
     let batches = chain_of(8);
     world.nodes = (1u8..=3)
         .zip(last)
@@ -89,7 +89,7 @@ fn nothing_is_truncated_before_every_voter_has_responded() {
 
 /// A batch that a disk did hold may have been committed. If no node has it any more, the cluster reports it and stops.
 #[test]
-#[should_panic(expected = "no other voter has a whole copy")]
+#[should_panic(expected = "no other voter has an intact copy")]
 fn a_batch_that_is_damaged_everywhere_stops_the_cluster() {
     after_power_loss([SPOILT, TORN, SPOILT]).run(20_000);
 }
@@ -99,7 +99,7 @@ fn a_batch_that_is_damaged_everywhere_stops_the_cluster() {
 #[test]
 fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     let alone = |state: SlotState| {
-        let world = Small::new(1);
+        let world = Cluster::new(1);
         let node = world.formatted(NodeId(1), Incarnation(1), Membership::of_voters(1), 1);
         let mut body = Builder::default();
         body.push(&[1; 64], 1);
@@ -120,51 +120,52 @@ fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     assert!(spoilt.iter().any(|e| matches!(e, Effect::Halt(why) if why.contains("batch 1 is damaged"))));
 }
 
-/// Node 1 of `voices`, with a log of eight batches of which the last is lost, asks for promises of epoch 2.
-fn candidate_without_its_last_batch(voices: u8, torn: bool) -> (Replica, Epoch) {
-    candidate(voices, torn, Some(*chain_of(8)[7].head()))
+/// Node 1 of `voters`, with a log of eight batches of which the last is lost, asks for promises of epoch 2.
+fn candidate_without_its_last_batch(voters: u8, torn: bool) -> (Replica, Epoch) {
+    candidate(voters, torn, Some(*chain_of(8)[7].head()))
 }
 
 /// The same; `head` is what is left of the lost batch.
-fn candidate(voices: u8, torn: bool, head: Option<BatchHead>) -> (Replica, Epoch) {
-    candidate_of(2, voices, torn, head)
+fn candidate(voters: u8, torn: bool, head: Option<BatchHead>) -> (Replica, Epoch) {
+    candidate_of(2, voters, torn, head)
 }
 
-fn candidate_of(epoch: u64, voices: u8, torn: bool, head: Option<BatchHead>) -> (Replica, Epoch) {
-    let mut world = Small::new(voices);
+fn candidate_of(epoch: u64, voters: u8, torn: bool, head: Option<BatchHead>) -> (Replica, Epoch) {
+    let mut world = Cluster::new(voters);
     let batches = chain_of(8);
     let marks = Marks { promised: Epoch(epoch - 1), ..world.node(NodeId(1)).marks() };
     let whole = batches[..7].iter().map(|batch| (Some(*batch.head()), SlotState::Present));
     let heads = whole.chain([(head, SlotState::Unknown { torn })]).collect();
     let found = Found { marks, heads, configs: vec![], debris: vec![], stateless: false };
     let mut node = Replica::new(world.node(NodeId(1)).options(), found, Nanos(0));
-    (2..=voices).for_each(|id| node.on_link_up(Nanos(0), NodeId(id)));
+    (2..=voters).for_each(|id| node.on_link_up(Nanos(0), NodeId(id)));
     node.on_tick(node.deadline());
     let epoch = Epoch(epoch);
-    (2..=voices / 2 + 1)
-        .for_each(|id| drop(node.on_message(Nanos(1), voice(id), Msg::PreVoted { epoch, granted: true })));
+    (2..=voters / 2 + 1).for_each(|id| {
+        drop(node.on_message(Nanos(1), member_id(id), Msg::PreVoted { epoch, granted: true }))
+    });
     assert_eq!(node.promised(), epoch);
     (node, epoch)
 }
 
-fn voice(id: u8) -> MemberId {
+fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) }
 }
 
-fn voted(epoch: Epoch, last: u64, word: Word) -> Msg {
+fn voted(epoch: Epoch, last: u64, report: LogReport) -> Msg {
     let last_entry = LastEntry { history: Epoch(1), last: Index(last) };
-    Msg::Voted { epoch, granted: false, word: Word { last_entry, ..word } }
+    Msg::Voted { epoch, granted: false, report: LogReport { last_entry, ..report } }
 }
 
 /// Found by reading: the voters' answers about one lost slot were counted for an earlier one that was lost meanwhile. Two
 /// voters that lacked batch 8 counted as lacking batch 6, which they had, and with a third it was cut.
 #[test]
-fn what_voters_said_of_a_slot_says_nothing_of_one_before_it() {
+fn reports_on_a_slot_do_not_cover_earlier_slots() {
     let (mut node, epoch) = candidate_without_its_last_batch(5, false);
-    node.on_message(Nanos(2), voice(2), voted(epoch, 7, Word::default()));
-    node.on_message(Nanos(2), voice(3), voted(epoch, 7, Word::default()));
+    node.on_message(Nanos(2), member_id(2), voted(epoch, 7, LogReport::default()));
+    node.on_message(Nanos(2), member_id(3), voted(epoch, 7, LogReport::default()));
     node.on_damage(Nanos(3), Index(6));
-    node.on_message(Nanos(4), voice(4), voted(epoch, 5, Word::default()));
+    node.on_message(Nanos(4), member_id(4), voted(epoch, 5, LogReport::default()));
     assert_eq!((node.counts.absences, node.last()), (0, Index(8)));
 }
 
@@ -173,18 +174,18 @@ fn what_voters_said_of_a_slot_says_nothing_of_one_before_it() {
 #[test]
 fn a_voter_reports_on_the_requested_slot() {
     let (mut node, epoch) = candidate_without_its_last_batch(3, true);
-    node.on_message(Nanos(2), voice(3), voted(epoch, 5, Word::default()));
-    let lost = Word { unsure: Some(Index(3)), ..Word::default() };
-    node.on_message(Nanos(2), voice(2), voted(epoch, 8, lost));
+    node.on_message(Nanos(2), member_id(3), voted(epoch, 5, LogReport::default()));
+    let lost = LogReport { first_unknown: Some(Index(3)), ..LogReport::default() };
+    node.on_message(Nanos(2), member_id(2), voted(epoch, 8, lost));
     assert_eq!(
         (node.counts.absences, node.last()),
         (0, Index(8)),
-        "an older build's word says nothing of batch 8"
+        "an older build's report does not cover batch 8"
     );
     node.on_message(
         Nanos(2),
-        voice(2),
-        voted(epoch, 8, Word { asked: Some((Index(8), Copied::Torn)), ..lost }),
+        member_id(2),
+        voted(epoch, 8, LogReport { slot: Some((Index(8), SlotReport::Torn)), ..lost }),
     );
     assert_eq!((node.counts.absences, node.last()), (1, Index(7)));
 }
@@ -198,10 +199,10 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     let held = |history, last| Msg::Voted {
         epoch: Epoch(5),
         granted: false,
-        word: Word {
+        report: LogReport {
             last_entry: LastEntry { history: Epoch(history), last: Index(last) },
-            asked: Some((Index(8), Copied::Held)),
-            ..Word::default()
+            slot: Some((Index(8), SlotReport::Held)),
+            ..LogReport::default()
         },
     };
     let last = &batches[7];
@@ -214,18 +215,18 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     for other in [Some(last), Some(&stray), None] {
         let (mut node, epoch) = candidate_of(5, 3, false, None);
         assert_eq!(epoch, Epoch(5));
-        node.on_message(Nanos(2), voice(2), held(3, 9));
-        node.on_message(Nanos(3), voice(2), Msg::Have { batch: last.clone() });
+        node.on_message(Nanos(2), member_id(2), held(3, 9));
+        node.on_message(Nanos(3), member_id(2), Msg::Have { batch: last.clone() });
         assert!(
             node.log().is_unknown(Index(8)),
             "one voter's copy alone may be one that was never committed"
         );
         match other {
             Some(batch) => {
-                node.on_message(Nanos(4), voice(3), held(2, 8));
-                node.on_message(Nanos(5), voice(3), Msg::Have { batch: batch.clone() });
+                node.on_message(Nanos(4), member_id(3), held(2, 8));
+                node.on_message(Nanos(5), member_id(3), Msg::Have { batch: batch.clone() });
             }
-            None => drop(node.on_message(Nanos(4), voice(3), voted(epoch, 7, Word::default()))),
+            None => drop(node.on_message(Nanos(4), member_id(3), voted(epoch, 7, LogReport::default()))),
         }
         assert_eq!((node.counts.settled, node.counts.absences), (1, 0));
         assert_eq!(node.log().chain(Index(8)), Some(last.chain()));
@@ -236,11 +237,11 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
 #[test]
 fn a_copy_is_not_taken_where_another_disk_did_hold_a_batch() {
     let (mut node, epoch) = candidate(3, true, None);
-    let said = |copied| Word { asked: Some((Index(8), copied)), ..Word::default() };
-    node.on_message(Nanos(2), voice(2), voted(epoch, 8, said(Copied::Held)));
-    node.on_message(Nanos(3), voice(2), Msg::Have { batch: chain_of(8).remove(7) });
-    node.on_message(Nanos(4), voice(3), voted(epoch, 8, said(Copied::Spoilt)));
+    let sent = |copied| LogReport { slot: Some((Index(8), copied)), ..LogReport::default() };
+    node.on_message(Nanos(2), member_id(2), voted(epoch, 8, sent(SlotReport::Held)));
+    node.on_message(Nanos(3), member_id(2), Msg::Have { batch: chain_of(8).remove(7) });
+    node.on_message(Nanos(4), member_id(3), voted(epoch, 8, sent(SlotReport::Damaged)));
     assert!(node.log().is_unknown(Index(8)));
-    node.on_message(Nanos(5), voice(3), voted(epoch, 8, said(Copied::Torn)));
+    node.on_message(Nanos(5), member_id(3), voted(epoch, 8, sent(SlotReport::Torn)));
     assert!(!node.log().is_unknown(Index(8)), "torn, it was never whole on that disk");
 }

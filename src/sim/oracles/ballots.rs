@@ -68,8 +68,8 @@ impl Oracles {
         }
         let last = log.last();
         let true_claim = LastEntry { history: log.epoch(last).unwrap_or_default(), last };
-        if replica.is_asking() && log.first_unknown().is_none() && replica.says() != true_claim {
-            let said = replica.says();
+        if replica.is_campaigning() && log.first_unknown().is_none() && replica.last_entry() != true_claim {
+            let said = replica.last_entry();
             return Err(format!("5: node {me} asks for votes with {said:?}, its log says {true_claim:?}"));
         }
         if self.views[&me].fresh {
@@ -92,11 +92,11 @@ impl Oracles {
             member.id == me && member.role == Role::Learner && member.incarnation == Incarnation::OPEN
         };
         let learns = replica.config().members().iter().any(learns);
-        if !named.contains(&replica.voice()) && !open.contains(&me) && !learns {
+        if !named.contains(&replica.member_id()) && !open.contains(&me) && !learns {
             return Err(format!(
                 "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk with its id may \
                  have voted, too",
-                replica.voice()
+                replica.member_id()
             ));
         }
         let stood = self.ballots.stood.get(&(epoch, to.id));
@@ -190,7 +190,7 @@ impl Oracles {
         if moved != view.moved || replica.is_starting_over() {
             (view.moved, view.head) = (moved, LastEntry::default());
         }
-        let (said, head) = (replica.says(), view.head);
+        let (said, head) = (replica.last_entry(), view.head);
         if said < head && !replica.is_starting_over() {
             return Err(format!("19: node {me} claims {said:?}, its disk has held {head:?}"));
         }

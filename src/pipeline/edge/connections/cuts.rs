@@ -8,7 +8,7 @@ use super::{Connections, find};
 
 /// A client of whose output nothing goes out for so long does not read; one that sends nothing for so long does not finish its
 /// request.
-const DEAF: Nanos = Nanos(200_000_000);
+const STALLED_AFTER: Nanos = Nanos(200_000_000);
 
 /// The most connections cut in one turn to make room: each has a session to clean up.
 const CUTS: usize = 8;
@@ -19,7 +19,7 @@ impl Connections {
         let (_, bytes, conn) = self.longest;
         let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
         let whom = connection.filter(|connection| connection.generation == conn.generation);
-        let whom = whom.map_or("a client that is gone".into(), |connection| {
+        let whom = whom.map_or("a disconnected client".into(), |connection| {
             format!("the client at {}", connection.from)
         });
         format!("{whom} was given {} KiB at once", bytes >> 10)
@@ -37,7 +37,7 @@ impl Connections {
                 let connection = find(slots, *conn);
                 connection.is_some_and(|connection| {
                     let waits = connection.sending > 0 || connection.kept > 0;
-                    waits && self.now.since(connection.moved_at) >= DEAF
+                    waits && self.now.since(connection.moved_at) >= STALLED_AFTER
                 })
             };
             let deaf = self.unsent.largest().find(&mut is_deaf);
@@ -49,8 +49,8 @@ impl Connections {
             let Some(conn) = deaf.or_else(heavy) else { return };
             let is_asking = find(slots, conn).is_some_and(|connection| connection.kept > 0);
             let why = match is_asking {
-                true => "its request does not end, and others need the room",
-                false => "it does not read, and others need the room",
+                true => "its request is incomplete, and other clients need the memory",
+                false => "it does not read, and other clients need the memory",
             };
             self.counters.cut_crowded.add(1);
             self.cut(doors, conn, why, net);
@@ -58,7 +58,7 @@ impl Connections {
     }
 
     /// Updates a connection's share of everything that waits: unsent output, and beginnings of requests.
-    pub(super) fn weigh(&mut self, conn: ConnId) {
+    pub(super) fn update_unsent(&mut self, conn: ConnId) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.beginning() != connection.kept {
             connection.kept = connection.beginning();
@@ -74,32 +74,32 @@ impl Connections {
 
     /// Ends a connection at once, without sending its remaining output.
     pub(super) fn cut(&mut self, doors: &mut Doors, conn: ConnId, why: &'static str, net: &mut impl Net) {
-        self.complain(conn, why);
+        self.log_cut(conn, why);
         net.close(conn);
         self.remove(doors, conn);
     }
 
     /// Logs that a request was not answered in time.
-    pub(in crate::edge) fn tell_late(&mut self, conn: ConnId, why: &'static str) {
+    pub(in crate::edge) fn log_timeout(&mut self, conn: ConnId, why: &'static str) {
         let Some(from) = find(&mut self.slots, conn).map(|connection| connection.from) else { return };
         self.counters.timed_out.add(1);
         let text = || format!("a request of the client at {from} has timed out: {why}");
-        if let Some(line) = self.seldom.line(self.now, why, from, text) {
+        if let Some(line) = self.throttle.line(self.now, why, from, text) {
             tracing::warn!("{line}");
         }
     }
 
-    pub(super) fn complain(&mut self, conn: ConnId, why: &'static str) {
+    pub(super) fn log_cut(&mut self, conn: ConnId, why: &'static str) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let (from, unsent, total) = (connection.from, connection.unsent, self.unsent.total());
         let text = || {
             format!(
-                "a client at {from} was cut: {why} ({} KiB waited for it, {} KiB for all)",
+                "a client at {from} was disconnected: {why} ({} KiB buffered for it, {} KiB for all clients)",
                 unsent >> 10,
                 total >> 10
             )
         };
-        if let Some(line) = self.seldom.line(self.now, why, from, text) {
+        if let Some(line) = self.throttle.line(self.now, why, from, text) {
             tracing::warn!("{line}");
         }
     }

@@ -25,7 +25,7 @@ impl Connections {
         keep(&mut connection.inbox, bytes, &mut self.pending);
         if connection.inbox.len() > self.limits.in_max_bytes {
             self.counters.cut_input.add(1);
-            self.cut(doors, conn, "it sends more than it was let", net);
+            self.cut(doors, conn, "it exceeded the limit on pending input", net);
         } else {
             self.pause(conn, true, net);
         }
@@ -77,7 +77,7 @@ impl Connections {
     fn offer(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Taken> {
         let taken = self.with(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
         let connection = find(&mut self.slots, conn)?;
-        assert!(taken.bytes <= bytes.len(), "a session took more than there is");
+        assert!(taken.bytes <= bytes.len(), "a session consumed more bytes than it received");
         if connection.link.closing.is_some() { None } else { Some(taken) }
     }
 
@@ -99,9 +99,9 @@ impl Connections {
         let is_empty = inbox.is_empty();
         (connection.inbox, connection.need, connection.held) = (inbox, need, held);
         if connection.beginning() != connection.kept {
-            self.weigh(conn);
+            self.update_unsent(conn);
         }
-        self.look_behind(conn);
+        self.note_pending_output(conn);
         match held {
             Held::No => return self.pause(conn, false, net),
             Held::Permits => {

@@ -26,7 +26,9 @@ impl Connections {
     pub(in crate::edge) fn serve_operators(&mut self, doors: &Doors) -> bool {
         for errand in self.roster.errands() {
             match errand {
-                Errand::HangUp(conn) => self.pending.evicted.push((conn, "an operator has ended it")),
+                Errand::HangUp(conn) => {
+                    self.pending.evicted.push((conn, "an operator closed the connection"))
+                }
                 Errand::Write(write, payload) => self.speak_for(u32::MAX, |cx| {
                     cx.write(&write, 0, |out| out.extend_from_slice(&payload));
                 }),

@@ -4,7 +4,7 @@ use super::*;
 
 /// A disk that falls behind gets all waiting batches at once, and a promise does not wait for any of them.
 #[test]
-fn what_waits_for_a_slow_disk_is_written_together() {
+fn batches_queued_for_a_slow_disk_are_written_together() {
     let params = Params {
         header_slots: 100,
         segment_bytes: 1 << 20,
@@ -49,9 +49,9 @@ fn a_partly_written_batch_does_not_wake_the_store() {
     assert!(rig.store.has_news());
     rig.turn();
     assert!(!rig.store.has_news());
-    for is_news in [false, true] {
+    for is_commit_notice in [false, true] {
         let event = rig.disk.complete(0);
         rig.store.on_disk(rig.now, event, &mut rig.disk);
-        assert_eq!(rig.store.has_news(), is_news);
+        assert_eq!(rig.store.has_news(), is_commit_notice);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests the stage with lanes whose far ends the test holds.
 
-use quorate_base::{ClusterId, Incarnation, Membership};
+use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
 use quorate_journal::parcel::Marks;
 use quorate_journal::{Builder, SlotState};
 use quorate_replica::{Found, Options, Replica, Timing};
@@ -51,28 +51,28 @@ fn the_log_is_read_ahead_of_apply_and_no_further() {
         log.push(builder.seal(ClusterId(7), Epoch(1), Index(index), prev, 0, 0, Nanos(0)));
     }
     let (mut order, mut apply, mut store) = order_over(&log);
-    let (mut asked, mut given, mut waited) = (Vec::new(), Vec::new(), 0);
+    let (mut requested, mut given, mut waited) = (Vec::new(), Vec::new(), 0);
     while given.len() < log.len() {
         order.feed_apply(Nanos(1));
         while let Some(StoreIn::Fetch { ticket: FOR_APPLY, from, bytes }) = store.take() {
-            asked.push((from, bytes));
+            requested.push((from, bytes));
         }
         while let Some(ApplyIn::Committed(batches)) = apply.take() {
             given.extend(batches.iter().map(Batch::index));
         }
-        let ahead = log[order.applied.0 as usize..order.asked.0 as usize].iter();
-        assert!(ahead.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && asked.len() <= 8);
+        let ahead = log[order.feed.applied.0 as usize..order.feed.requested.0 as usize].iter();
+        assert!(ahead.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && requested.len() <= 8);
         // Reads end in any order, the last one first; apply makes progress only when no read is in flight.
-        match asked.pop() {
+        match requested.pop() {
             Some((from, bytes)) => {
                 let batches = &log[from.prev().0 as usize..][..bytes / 400_000];
                 assert!(bytes <= 1 << 20);
-                order.fetches -= 1;
+                order.feed.on_fetched();
                 order.replica.on_fetched(Nanos(1), FOR_APPLY, batches);
             }
             None => {
-                assert!(order.sated || given.len() == log.len());
-                (order.applied, waited) = (*given.last().expect("it was given some"), waited + 1);
+                assert!(order.feed.at_limit || given.len() == log.len());
+                (order.feed.applied, waited) = (*given.last().expect("it was given some"), waited + 1);
             }
         }
     }
