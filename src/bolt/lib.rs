@@ -7,8 +7,8 @@
 //! database  buckets by name, each a tree of pages whose keys ascend
 //! ```
 //!
-//! Reading: `Database::open`, then `bucket(records::KEY)` and `Cursor::record(Change::decode)` until it gives `None`.
-//! Writing: the same buckets and keys go to a `Plan` first, then to the `Writer` that its layout makes.
+//! Start with [`Database`]. To read, call [`Database::open`], then `bucket(records::KEY)`, then `Cursor::record(Change::decode)`
+//! until it returns `None`. To write, pass the same buckets and keys twice: to a [`Plan`], then to the [`Writer`] of its layout.
 
 mod cursor;
 mod format;

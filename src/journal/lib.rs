@@ -1,5 +1,8 @@
-//! The log on disk: batches, segments, the superblock, recovery. Does no I/O of its own: callers pass in the
-//! `Media`.
+//! The format of the log on disk, and its recovery. This crate does no I/O of its own: callers pass in the `Media`.
+//!
+//! Start with [`Batch`], the unit of the log. [`format()`] creates a data directory. [`open`] recovers one and returns its
+//! [`Log`], which maps batches to positions in the segment files. The [`superblock`] stores the promised epoch, the vote and
+//! the log's base. [`parcel`] defines the requests and responses of the store stage, which performs the writes.
 
 mod batch;
 mod error;

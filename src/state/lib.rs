@@ -1,4 +1,8 @@
-//! The building blocks of replicated state: the command envelope, the ordered table, its history, snapshots.
+//! The building blocks of the replicated state machines in `quorate-realms`.
+//!
+//! Start with [`Table`], an ordered map whose [`Frozen`] views stay readable while the table changes. A [`Trail`] keeps
+//! superseded records. A [`Command`] is one operation in the log: an [`Envelope`] and a payload. [`Timers`] tracks the expiry
+//! of sessions and leases, and [`snapshot`] defines the framing of a saved state.
 
 pub mod command;
 pub mod snapshot;

@@ -1,5 +1,8 @@
 //! Reads certificates from files, checks them, and makes configurations of rustls for doors, peers, clients and tools.
 //!
+//! Start with [`Papers`]: it loads the files that [`Paths`] names, and creates a node's server and client configurations.
+//! [`client`] creates the configuration for a tool, and [`identity`] reads the identity from the other side's certificate.
+//!
 //! A node uses one certificate for all its connections. A name in it, such as `node-3.quorate`, proves the node's id to its
 //! peers. So a client's certificate of the same authority cannot pass for a node's. A certificate for several nodes has the name
 //! of each. `*.quorate` names no node, since a wildcard covers no name directly below the top.
