@@ -141,7 +141,8 @@ mod tests {
     fn all_members_are_shown_with_their_problems() {
         let seen = cluster(&["warning", "note"]);
         let text = [headline(&seen), members(&seen), findings(&seen)].concat();
-        for part in ["Node 1 leads, and something", "12  2.0 KiB  1.0 MiB of 1.0 GiB", "silent", "  Do this."]
+        for part in
+            ["Node 1 leads, and the cluster", "12  2.0 KiB  1.0 MiB of 1.0 GiB", "silent", "  Do this."]
         {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
