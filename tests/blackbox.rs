@@ -16,7 +16,7 @@ use support::crowd::{Crowd, audit};
 use support::small_disk::{Ballast, SmallDisk};
 use support::{setting, within};
 
-/// How long it may take until writes continue. A new leader takes one message after a death, and 0.9 to 1.8 s after a silence
+/// How long it may take until writes continue. An election takes one message if the leader died, and 0.9 to 1.8 s if it is silent
 /// (`scripts/bench failover` measures both); the rest is for a slow and busy machine.
 const RESUMES: Duration = Duration::from_secs(120);
 
@@ -85,7 +85,7 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         let others: Vec<u64> = (1..=3).filter(|id| *id != frozen.id).collect();
         let alone = Config::new([frozen.native.clone()]);
         let mut patient = within(RESUMES, || Pipe::connect(alone.clone()).ok()).expect("a healthy cluster");
-        // Its list begins with the frozen node: the client must find another server by itself.
+        // The server list begins with the frozen node: the client must find another server by itself.
         let mut servers = vec![frozen.native.clone()];
         servers.extend(others.iter().map(|id| cluster.node(*id).native));
         let hasty = Config::new(servers).timeout(Duration::from_secs(1));
@@ -97,8 +97,7 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         let begin = Instant::now();
         let heir = within(RESUMES, || cluster.leader_of(&others));
         let elected = begin.elapsed();
-        let heir =
-            heir.unwrap_or_else(|| panic!("nobody else leads {RESUMES:?} after node {} froze", frozen.id));
+        let heir = heir.unwrap_or_else(|| panic!("no new leader {RESUMES:?} after node {} froze", frozen.id));
         crowd.time_to_ack(RESUMES);
         println!("round {round}: node {} frozen, {heir} leads after {elected:?}", frozen.id);
         let done = within(RESUMES, || mover.put(mark.as_bytes(), b"after").ok());
@@ -212,7 +211,7 @@ fn a_replaced_disk_votes_again_once_the_log_names_it() {
     let name =
         said.split("this is its incarnation ").nth(1).expect("its name").lines().next().unwrap().to_owned();
     cluster.restart(lost);
-    // Long enough for the others to hear a node that wrongly considers itself a voter.
+    // Long enough for the others to receive messages from a node that wrongly considers itself a voter.
     pause(1_000);
     let after = within(RESUMES, || member(&cluster, leader)).expect("a member");
     assert_eq!(after, before, "the members are what they were");

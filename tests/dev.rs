@@ -34,7 +34,7 @@ fn restart(dir: &Path, id: &str) -> Output {
 }
 
 fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    within(Duration::from_secs(120), look).unwrap_or_else(|| panic!("waited in vain: {what}"))
+    within(Duration::from_secs(120), look).unwrap_or_else(|| panic!("timed out waiting for: {what}"))
 }
 
 fn cluster(dir: &Path) -> Option<Vec<serde_json::Value>> {

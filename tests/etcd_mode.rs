@@ -50,7 +50,7 @@ fn fails(flags: &[String]) -> String {
 }
 
 fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    within(Duration::from_secs(120), look).unwrap_or_else(|| panic!("waited in vain: {what}"))
+    within(Duration::from_secs(120), look).unwrap_or_else(|| panic!("timed out waiting for: {what}"))
 }
 
 type Trust = Arc<rustls::ClientConfig>;
@@ -131,7 +131,7 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let probe = |path: &str| ask(metrics, None, "GET", path, "").filter(|(code, _)| *code == 200);
     until("readiness", || probe("/readyz"));
     probe("/livez").expect("it is alive");
-    let (_, health) = probe("/health?exclude=NOSPACE&serializable=false").expect("it is well");
+    let (_, health) = probe("/health?exclude=NOSPACE&serializable=false").expect("the node is healthy");
     assert_eq!(health.trim(), r#"{"health":"true","reason":""}"#);
     let (_, metrics_page) = probe("/metrics").expect("a page for Prometheus");
     assert!(metrics_page.contains("etcd_server_has_leader 1"), "{metrics_page}");

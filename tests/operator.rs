@@ -33,7 +33,7 @@ fn done<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
     out.into_owned()
 }
 
-/// Returns the JSON output, whatever the exit status is: a busy machine has slow disks.
+/// Returns the JSON output, regardless of the exit status: a busy machine has slow disks.
 fn seen<S: AsRef<OsStr> + Debug>(args: &[S]) -> serde_json::Value {
     let Output { stdout, stderr, .. } = quorate(args);
     serde_json::from_slice(&stdout)

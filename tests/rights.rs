@@ -132,9 +132,9 @@ fn each_call_requires_its_right() {
         ],
     );
     let at = node.admin;
-    within(PATIENCE, || TcpStream::connect(at).ok()).expect("it listens");
+    within(PATIENCE, || TcpStream::connect(at).ok()).expect("the node listens");
     let ready = || (ask(at, &ours.ca, None, "GET /readyz").0 == 200).then_some(());
-    within(PATIENCE, ready).expect("it is ready");
+    within(PATIENCE, ready).expect("the node is ready");
     // There has to be a snapshot that could be stolen.
     within(PATIENCE, || {
         ask(at, &ours.ca, everybody[5].papers.as_ref(), "POST /snapshot");
@@ -217,8 +217,9 @@ fn each_call_requires_its_right() {
 fn slow_connections_do_not_delay_probes() {
     let scratch = scratch();
     let node = Server::start(scratch.path(), &["--zk", "off"]);
-    within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("it listens");
-    within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("it is ready");
+    within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("the node listens");
+    within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
+        .expect("the node is ready");
     let probe = |path: &str| {
         let asked = Instant::now();
         let mut stream = TcpStream::connect(node.admin).unwrap();
@@ -278,13 +279,13 @@ fn protected_data_is_readable_only_by_configured_identities() {
     };
     let started = |more: &[&str]| {
         let node = Server::start(scratch.path(), &[&["--zk", "off", "--etcd", &door], more].concat());
-        within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("it listens");
+        within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("the node listens");
         node
     };
     {
         let node = started(&[]);
         within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
-            .expect("it is ready");
+            .expect("the node is ready");
         assert!(asked(&node).iter().all(|(code, _)| *code != 403), "it has no users");
         for (path, body) in [
             ("user/add", r#"{"name":"root","password":"secret"}"#),
@@ -308,6 +309,7 @@ fn protected_data_is_readable_only_by_configured_identities() {
     assert!(asked(&node).iter().all(|(code, _)| *code == 403), "{:?}", asked(&node));
     drop(node);
     let node = started(&["--may-read-all", "anybody"]);
-    within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(())).expect("it is ready");
+    within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
+        .expect("the node is ready");
     assert!(asked(&node).iter().all(|(code, _)| *code != 403), "{:?}", asked(&node));
 }

@@ -1,4 +1,4 @@
-//! Doors, peers and tools with TLS and real certificates: which clients are accepted, which are refused, and what they are told.
+//! Doors, peers and tools with TLS and real certificates: which clients are accepted, which are refused, and with which errors.
 
 #[path = "tls/renewed.rs"]
 mod renewed;
@@ -93,7 +93,7 @@ fn who_am_i() -> Vec<u8> {
     connect.extend(10_000i32.to_be_bytes());
     connect.extend([0; 8]); // No session yet.
     connect.extend(16i32.to_be_bytes());
-    connect.extend([0; 16]); // Nor its password.
+    connect.extend([0; 16]); // An empty password.
     connect.push(0);
     connect.extend(8i32.to_be_bytes());
     connect.extend(1i32.to_be_bytes());
@@ -196,7 +196,7 @@ fn doors_in_tls(runtime: &str) {
     assert!(client.get(b"key-1999").unwrap().is_some());
 
     // Refused clients.
-    let told = |refused: Result<Client, String>| refused.err().expect("it was let in");
+    let told = |refused: Result<Client, String>| refused.err().expect("the client must be refused");
     let refused = |ca: &Path, papers| told(connect(native, ca, papers, Duration::from_millis(500)));
     assert!(refused(&theirs.ca, Some(&ann)).contains("another authority"));
     for (whose, papers) in
@@ -208,14 +208,14 @@ fn doors_in_tls(runtime: &str) {
     let mut config = Config::new([native.to_string()]).timeout(Duration::from_secs(1));
     config.connect_timeout = Duration::from_millis(500);
     assert!(Client::connect(config).is_err(), "a client in the clear was let in");
-    assert!(client.get(b"long").unwrap().is_some(), "who was inside was thrown out");
+    assert!(client.get(b"long").unwrap().is_some(), "an accepted client was disconnected");
 
     // Tools.
     let status = |more: Vec<String>| {
         quorate(&[vec!["status".into(), "--admin".into(), admin.to_string()], more].concat())
     };
     let seen = status(shown(&ann, &ours.ca));
-    // 3: its certificates expire within two weeks.
+    // Exit status 3: the node's certificates expire within two weeks.
     assert_eq!(seen.status.code(), Some(3), "{}", String::from_utf8_lossy(&seen.stderr));
     for more in
         [vec![], flags(&[("tls-ca", &ours.ca.display())]), shown(&ann, &theirs.ca), shown(&late, &ours.ca)]
@@ -408,7 +408,7 @@ fn peers_authenticate_each_other() {
     assert!(call(None, &hello(2)));
     let log = || nodes[0].as_ref().unwrap().said();
     let refused = within(PATIENCE, || log().contains("does not name the node").then_some(()));
-    refused.unwrap_or_else(|| panic!("nobody noticed: {}", log()));
+    refused.unwrap_or_else(|| panic!("no refusal was logged: {}", log()));
     assert!(log().contains("no certificate was presented"), "{}", log());
     let mut plain = TcpStream::connect(peers[0]).unwrap();
     plain.set_read_timeout(Some(PATIENCE)).unwrap();

@@ -35,7 +35,7 @@ fn a_stall_shows_in_the_open_loop_at_its_arithmetic_size() {
             (Null::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]), Null::start("zk"));
         let (open, beside) = thread::scope(|scope| {
             let beside = scope.spawn(|| run(&steady.1, LOAD));
-            (run(&null.1, LOAD), beside.join().expect("it ends"))
+            (run(&null.1, LOAD), beside.join().expect("the run ends"))
         });
         let [p99, p90, service, gap] = figures(&open);
         assert_eq!(open["samples"], 20_000, "no slot of the schedule is skipped");

@@ -99,7 +99,7 @@ fn measurements_are_kept_when_the_server_dies() {
     let child = command.arg("--results").arg(&results).spawn().expect("loadgen runs");
     null.await_load();
     null.0.kill().expect("it ran");
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the run ends");
     // The history of a null server's answers cannot pass the check.
     assert!(matches!(output.status.code(), Some(1 | 4)), "{output:?}");
     let printed = json(&output);
@@ -128,12 +128,12 @@ fn sends_that_are_late_by_the_clients_own_fault_make_a_run_invalid() {
     let null = Null::start("zk");
     let child = command("zk", &null.1, "--secs 2 --rate 1000").spawn().expect("loadgen runs");
     let pid = rustix::process::Pid::from_child(&child);
-    let signal = |signal| rustix::process::kill_process(pid, signal).expect("it runs");
+    let signal = |signal| rustix::process::kill_process(pid, signal).expect("the process runs");
     thread::sleep(Duration::from_millis(1000));
     signal(rustix::process::Signal::STOP);
     thread::sleep(Duration::from_millis(400));
     signal(rustix::process::Signal::CONT);
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the run ends");
     expect(&output, 5, &["of the sends were more than 1 ms late"]);
     assert_eq!(json(&output)["samples"], 2000, "no start is skipped");
 }
@@ -166,7 +166,7 @@ fn a_server_that_dies_while_keys_are_made_ends_the_run() {
         thread::sleep(Duration::from_millis(50));
     }
     let _ = child.kill();
-    expect(&child.wait_with_output().expect("it ends"), 3, &["could not be", "refused"]);
+    expect(&child.wait_with_output().expect("the run ends"), 3, &["could not be", "refused"]);
 }
 
 #[test]
@@ -176,8 +176,8 @@ fn an_interrupt_keeps_what_was_measured() {
     null.await_load();
     thread::sleep(Duration::from_millis(1000));
     let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
-    let output = child.wait_with_output().expect("it ends");
+    rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
+    let output = child.wait_with_output().expect("the run ends");
     expect(&output, 4, &["it was ended after", "of 30 s"]);
     let printed = json(&output);
     assert!(printed["ops_per_s"].as_f64().expect("a number") > 100.0);

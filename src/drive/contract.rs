@@ -522,7 +522,7 @@ fn a_parcel_wakes_the_loop_and_so_does_its_deadline() {
             let sent = Instant::now();
             if n % 10 == 0 {
                 while tx.room() < 1024 {
-                    assert!(sent.elapsed() < PATIENCE, "parcel {n} woke nobody");
+                    assert!(sent.elapsed() < PATIENCE, "parcel {n} did not wake the loop");
                     std::thread::yield_now();
                 }
             }

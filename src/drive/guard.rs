@@ -146,7 +146,7 @@ impl<S: Station> Guard<S> {
         match stage {
             Stage::Accepted { at, from } => self.tell(now, NetEvent::Accepted { conn, at, from, by }, ports),
             Stage::Dialled { token } => self.tell(now, NetEvent::Dialled { token, conn, by }, ports),
-            Stage::Open | Stage::Closing => unreachable!("it is greeted once"),
+            Stage::Open | Stage::Closing => unreachable!("a handshake completes only once"),
         }
     }
 

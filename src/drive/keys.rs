@@ -97,7 +97,7 @@ pub struct KeyRing {
 
 impl KeyRing {
     pub fn now(&self) -> Arc<Keys> {
-        self.now.lock().expect("nobody panics with it").clone()
+        self.now.lock().expect("the mutex is not poisoned").clone()
     }
 
     pub fn edition(&self) -> u64 {
@@ -124,7 +124,7 @@ impl KeyRing {
         for Shown { what, file, name, until } in &keys.shown {
             tracing::info!("read again: {}, {what} of {name:?}, until {until}", file.display());
         }
-        *self.now.lock().expect("nobody panics with it") = Arc::new(keys);
+        *self.now.lock().expect("the mutex is not poisoned") = Arc::new(keys);
         self.edition.fetch_add(1, Ordering::Release);
         Ok(())
     }

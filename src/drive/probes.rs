@@ -28,7 +28,7 @@ static QUEUE: Mutex<Queue> = Mutex::new(Queue { waiting: VecDeque::new(), thread
 
 /// Returns at once; `done` is called with the result.
 pub fn start(probe: Probe) {
-    let mut queue = QUEUE.lock().expect("nobody panics with it");
+    let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
     if queue.threads < THREADS_MAX {
         let started = std::thread::Builder::new().name("probe".into()).stack_size(STACK).spawn(work);
@@ -43,7 +43,7 @@ pub fn start(probe: Probe) {
 
 fn work() {
     loop {
-        let mut queue = QUEUE.lock().expect("nobody panics with it");
+        let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
         let Some(probe) = queue.waiting.pop_front() else {
             queue.threads -= 1;
             return;

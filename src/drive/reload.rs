@@ -36,7 +36,7 @@ pub struct Refused(Arc<Mutex<Vec<String>>>);
 
 impl Refused {
     pub fn now(&self) -> Vec<String> {
-        self.0.lock().expect("nobody panics with it").clone()
+        self.0.lock().expect("the mutex is not poisoned").clone()
     }
 }
 
@@ -78,7 +78,7 @@ pub fn watch(mut all: Vec<Reloader>) -> io::Result<Refused> {
             }
             all.iter_mut().for_each(|again| again.look(asked));
             let why = all.iter().filter_map(|again| again.refused.clone()).collect();
-            *told.0.lock().expect("nobody panics with it") = why;
+            *told.0.lock().expect("the mutex is not poisoned") = why;
         }
     })?;
     Ok(refused)
@@ -110,7 +110,7 @@ mod tests {
         };
         assert_eq!(look(false), ("first".into(), false));
         write("the second");
-        assert_eq!(look(false), ("first".into(), false), "somebody may still write it");
+        assert_eq!(look(false), ("first".into(), false), "the file may still be changing");
         assert_eq!(look(false), ("the second".into(), false));
         write("bad");
         assert_eq!(look(true), ("the second".into(), true));

@@ -332,11 +332,11 @@ impl Log {
     /// Returns the writes that restore `batch` in its slot. As far as the lost batch is known, it must be the same one.
     pub fn repair(&mut self, batch: &Batch) -> Result<Vec<Write>, NoPlace> {
         let head = *batch.head();
-        let place = match self.held(head.index).expect("the caller has looked").place {
+        let place = match self.held(head.index).expect("checked by the caller").place {
             Some(place) => place,
             None => self.place_of(head.index, head.length)?,
         };
-        let held = self.held_mut(head.index).expect("the caller has looked");
+        let held = self.held_mut(head.index).expect("checked by the caller");
         held.place = Some(place);
         held.slot.head = Some(head);
         let frame = self.frame_again(head.index);
@@ -402,7 +402,7 @@ impl Log {
         let covering =
             self.segments.iter().rev().find(|s| s.first <= index && s.slot_of(index, &params).is_some());
         if let Some(segment) = covering.copied() {
-            let slot = segment.slot_of(index, &params).expect("it covers the index");
+            let slot = segment.slot_of(index, &params).expect("the segment covers the index");
             let before =
                 self.held(index.prev()).filter(|held| held.place.is_some_and(|p| p.file == segment.file));
             let next = self.held(index.next()).and_then(|held| held.place);

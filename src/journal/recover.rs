@@ -431,8 +431,9 @@ fn table(sup: Super, params: &Params, seen: &Testimony, verdict: &mut Verdict, f
         let known = seen.files.iter().find(|seen| seen.file == file).filter(|seen| seen.sequence > 0);
         // Slots follow the index, so any batch of the file determines its first index.
         let any = verdict.held.iter().find(|held| held.place.is_some_and(|place| place.file == file));
-        let (index, slot) =
-            any.and_then(|held| Some((held.slot.index, held.place?.slot))).expect("it is used");
+        let (index, slot) = any
+            .and_then(|held| Some((held.slot.index, held.place?.slot)))
+            .expect("the segment holds a batch");
         let first = Index(index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
         let sequence = match known {
             Some(seen) if seen.first == first => seen.sequence,

@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 
 use crate::{Buckets, Kind, Number, Published};
 
-/// Metrics as text. Samples of one name are grouped, in whatever order they are added.
+/// Metrics as text. Samples of one name are grouped, even if they are added separately.
 #[derive(Default)]
 pub struct Text {
     families: Vec<Family>,

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_a_line_a_minute_and_nothing_is_forgotten() {
+    fn a_flood_logs_one_line_a_minute_and_counts_all_events() {
         let mut throttle = Throttle::default();
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let mut say = |now, kind, from: &str| {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_sources_there_are_few_lines_come_of_them() {
+    fn many_sources_produce_few_lines() {
         let mut throttle = Throttle::default();
         let logged =
             (0..100_000).filter(|&source| throttle.event(Nanos(source), "bad", source).is_some()).count();

@@ -358,7 +358,7 @@ impl Peers {
     /// The link is up; `first` is sent before all messages.
     fn open(&mut self, id: NodeId, conn: ConnId, first: Vec<u8>) {
         self.trips.forget(id);
-        let link = self.links.get_mut(&id).expect("it was dialled");
+        let link = self.links.get_mut(&id).expect("a dialled link exists");
         (link.state, link.greeting, link.outbox, link.pause) = (LinkState::Up(conn), None, first, REDIAL);
         self.notify_order(PeerOut::Up(id));
     }

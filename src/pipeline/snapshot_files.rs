@@ -39,7 +39,7 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         if pair.len() == 2 && (is_whole(media, pair[0]) || snapshot::look(media, cluster, pair[1]).is_err()) {
             pair.reverse();
         }
-        let best = *pair.last().expect("it has one at least");
+        let best = *pair.last().expect("there is at least one entry");
         snapshot_files.files.extend(pair);
         match sealed(media, cluster, best) {
             Ok((base, length)) if continues(log, &base) => snapshot_files.fit.push((base, length)),

@@ -121,7 +121,7 @@ impl Oracles {
         self.look_at_config(replica)?;
         self.look_at_kept(replica)?;
         self.look_at_base(replica, &disk)?;
-        self.views.get_mut(&me).expect("looked at above").fresh = false;
+        self.views.get_mut(&me).expect("checked above").fresh = false;
         Ok(())
     }
 
@@ -231,7 +231,7 @@ impl Oracles {
         {
             return Err(format!("20: node {me} stands on a snapshot at {} of another log", log.base().index));
         }
-        let view = self.views.get_mut(&me).expect("looked at above");
+        let view = self.views.get_mut(&me).expect("checked above");
         view.commit = view.commit.max(replica.commit());
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Oracles {
     fn look_at_kept(&mut self, replica: &Replica) -> Result<(), String> {
         let me = replica.me();
         let log = replica.log();
-        let view = self.views.get_mut(&me).expect("looked at above");
+        let view = self.views.get_mut(&me).expect("checked above");
         if log.last().max(log.base().index) < view.kept {
             return Err(format!(
                 "5: node {me} once held the decided batch {}, its log now ends at {}",
@@ -298,7 +298,7 @@ impl Oracles {
             let known = self.snapshots.entry(me).or_default();
             *known = newest.max(*known);
         }
-        let view = self.views.get_mut(&me).expect("looked at above");
+        let view = self.views.get_mut(&me).expect("checked above");
         let own = disk(me).expect("a node that runs has a disk");
         let (own, struck) = (own.platter(), &own.struck);
         if let Some(verified) =

@@ -317,7 +317,7 @@ impl World {
             let heard = self.heard.get(&id).copied().unwrap_or(Nanos(0));
             if self.now.since(heard) < timeout {
                 let span = self.now.since(heard).as_millis();
-                return Err(format!("session {id:x} expires {span} ms after a server heard it"));
+                return Err(format!("session {id:x} expires {span} ms after its last contact"));
             }
             let due = heard.max(self.led_since).plus(timeout);
             // Allow for a leader that was paused.
@@ -377,8 +377,8 @@ mod tests {
             (Flaw::ReadsLate, ""),
             (Flaw::JumpUntold, ""),
             (Flaw::DeafToCuts, "is cut off and speaks"),
-            (Flaw::EarlyExpiry, "after a server heard it"),
-            (Flaw::TouchesLost, "after a server heard it"),
+            (Flaw::EarlyExpiry, "after its last contact"),
+            (Flaw::TouchesLost, "after its last contact"),
         ];
         for (flaw, word) in flaws {
             let found = (1..=12).find_map(|seed| run(seed, flaw).err());

@@ -266,7 +266,7 @@ impl Small {
                 let other = if node + 1 == count { node } else { count };
                 let other = NodeId(other as u8);
                 let config = self.members[node].replica.config();
-                let other = config.member(other).expect("nobody is ever removed").clone();
+                let other = config.member(other).expect("members are never removed").clone();
                 let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
                 // Use the incarnation of the member's current disk.
                 let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();

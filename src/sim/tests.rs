@@ -37,7 +37,7 @@ fn until(world: &mut World, what: &str, is_so: impl Fn(&World) -> bool) {
 
 /// Sends a membership change to this node and waits for the result.
 fn change(world: &mut World, node: NodeId, change: MemberChange) -> Verdict {
-    let process = world.machine(node).process.as_mut().expect("it runs");
+    let process = world.machine(node).process.as_mut().expect("the process runs");
     process.verdicts.clear();
     process.edges[0].to_order.send(EdgeIn::Change { tag: 0, change });
     world.wake(node, Nanos(0));
@@ -79,7 +79,7 @@ fn a_learner_that_is_ready_can_vote_at_once() {
         world.machine(fourth).wanted = true;
         world.format(fourth, Membership::default());
         world.start_after(fourth, Nanos(0));
-        until(&mut world, "it is ready", |world| {
+        until(&mut world, "the node is ready", |world| {
             let status =
                 world.machines[3].process.as_ref().map(|process| process.core.order.status(world.now));
             // The same condition as in `/readyz`.
@@ -95,7 +95,7 @@ fn a_learner_that_is_ready_can_vote_at_once() {
 fn a_replica_whose_state_differs_is_quarantined() {
     let mut world = calm(7);
     until(&mut world, "clients are served", |world| world.clients.acked > 100);
-    world.machine(NodeId(2)).process.as_mut().expect("it runs").core.apply.tamper();
+    world.machine(NodeId(2)).process.as_mut().expect("the process runs").core.apply.tamper();
     while world.step() {}
     let why = world.failure.clone().expect("it stops");
     for word in
@@ -152,7 +152,7 @@ fn an_isolated_member_knows_its_commit_index() {
         world.start_after(NodeId(2), Nanos::from_millis(10));
         let then = world.now.plus(Nanos::from_millis(500));
         until(&mut world, "it has started", |world| world.now > then);
-        let process = world.machine(NodeId(2)).process.as_ref().expect("it runs");
+        let process = world.machine(NodeId(2)).process.as_ref().expect("the process runs");
         let applied = process.core.apply.applied();
         assert!(applied >= decided, "seed {seed}: {applied} of {decided}");
         assert_eq!(world.leader(), None);
@@ -263,7 +263,7 @@ fn bereft(seed: u64, [holder, saver, late]: [NodeId; 3]) -> Option<(World, Index
     let ended = world.machines[place(saver)].replica()?.last();
     world.machine(holder).disk.habits.slowness = 20;
     let base = |world: &World, node| {
-        let store = &world.machines[place(node)].process.as_ref().expect("it runs").core.store;
+        let store = &world.machines[place(node)].process.as_ref().expect("the process runs").core.store;
         store.log().sup().marks.base.index
     };
     until(&mut world, "one stands on a later snapshot than the other", |world| {

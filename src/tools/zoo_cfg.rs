@@ -55,8 +55,8 @@ struct Zoo {
 }
 
 /// Merges flags, a file of quorate and perhaps ZooKeeper's. Returns the checked configuration, and warnings for the operator.
-/// `founds`: the node's directory is about to be made. Later it knows its cluster by itself, whatever servers `zoo.cfg` names by
-/// then.
+/// `founds`: the node's directory is about to be made. Later it knows its cluster by itself, regardless of the servers that
+/// `zoo.cfg` names by then.
 pub fn checked(
     zoo_cfg: Option<&Path>,
     file: Option<&Path>,

@@ -29,10 +29,10 @@ KNOWN = {
     "check-tags": "a check shows the tags that its service has, not those that it had when the check was registered",
     "dc": "a query to a datacenter that does not exist has no index here",
     "lock-delay": "a transaction tells of every operation that fails, Consul only of lock delays if there are any",
-    "decode-text": "why a body is no JSON is said in other words; the status and what stands in front are the same",
+    "decode-text": "JSON errors are worded differently; the status and the prefix are the same",
     "passing-order": "Consul changes the order of instances as it leaves out those that do not pass",
     "list-index": "the index of a list may be higher here, where deletions are forgotten, and never goes back",
-    "unknown-fields": "fields that nobody knows are passed over, as newer clients need it",
+    "unknown-fields": "unknown fields are ignored, because newer clients send them",
 }
 
 

@@ -87,7 +87,7 @@ class Ensemble:
                 asked.sendall(b"srvr")
                 if b"Mode: follower" in b"".join(iter(lambda: asked.recv(4096), b"")):
                     return str(nth + 1)
-        raise AssertionError("nobody follows")
+        raise AssertionError("there is no follower")
 
     def end(self):
         for process in self.processes:

@@ -20,7 +20,7 @@ fn backups(folder: &Path) -> Vec<PathBuf> {
 fn backups_fail_over_to_another_member() {
     let mut cluster = Cluster::start("backups");
     let folder = cluster.dir.join("backups");
-    // It knows only this one admin door.
+    // The backup command is given only this admin door.
     let asked = cluster.follower();
     let admin = cluster.node(asked).admin.to_string();
     let flags = ["--every", "1s", "--keep", "2", "--to", text(&folder), "--admin", &admin];

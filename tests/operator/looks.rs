@@ -120,12 +120,12 @@ fn a_running_node_reloads_its_configuration() {
     let plan =
         |code: &str| ask(admin, "DELETE", "/plan").starts_with(&format!("HTTP/1.1 {code} ")).then_some(());
     let refused = || plan("403");
-    within(PATIENCE, refused).expect("nobody may operate");
+    within(PATIENCE, refused).expect("operations are refused");
     // On loopback no rights are needed, if none are given. But this file is for another address.
     write_at(free_port(), "");
     let told = || get(admin, "/status").contains("changes the address").then_some(());
     within(PATIENCE, told).expect("the status says why nothing changes");
-    refused().expect("still nobody may operate");
+    refused().expect("operations are still refused");
     write("may-operate = [\"anybody\"]");
     let allowed = || plan("200").or_else(|| plan("409"));
     within(PATIENCE, allowed).expect("the new file is in force");

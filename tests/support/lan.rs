@@ -153,7 +153,7 @@ impl Lan {
 
     /// Kills a node's process, which is gone when this returns. Its namespace stays.
     pub fn kill(&mut self, id: u8) {
-        let mut child = self.children[usize::from(id) - 1].take().expect("it runs");
+        let mut child = self.children[usize::from(id) - 1].take().expect("the process runs");
         child.kill().and_then(|()| child.wait()).expect("a process of ours");
     }
 

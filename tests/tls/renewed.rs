@@ -131,5 +131,5 @@ fn a_member_whose_certificate_is_revoked_is_cut_off_until_it_has_another() {
     assert!(third.get(b"without").is_err(), "it still belongs to a majority");
 
     papers[2].replace_by(&issue("again", 3));
-    within(PATIENCE, || third.get(b"without").ok().flatten()).expect("it is taken back");
+    within(PATIENCE, || third.get(b"without").ok().flatten()).expect("the node rejoins");
 }

@@ -310,7 +310,7 @@ mod tests {
         assert_eq!(queue.on(1, Event::Fired, 20), Turn::Holds(1));
         queue.leave(1, 21);
         queue.enter(1, 21);
-        assert_eq!(queue.on(0, done(LEAVE), 22), Turn::Waits, "the one after it has been told already");
+        assert_eq!(queue.on(0, done(LEAVE), 22), Turn::Waits, "the next contender has already been notified");
         assert_eq!(queue.on(0, done(ENTER), 22), Turn::Looks);
         assert_eq!(queue.on(2, Event::Fired, 30), Turn::Holds(2));
     }
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(queue.on(2, done(ENTER), 12), Turn::Looks);
         assert_eq!(queue.on(2, nothing, 13), Turn::Looks);
         assert_eq!(queue.on(1, done(ENTER), 14), Turn::Looks);
-        assert_eq!(queue.on(1, nothing, 15), Turn::Waits, "what it waits for is gone");
+        assert_eq!(queue.on(1, nothing, 15), Turn::Waits, "the preceding key is gone");
         assert_eq!(queue.on(0, done(LEAVE), 16), Turn::Holds(1));
     }
 

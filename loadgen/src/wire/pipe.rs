@@ -133,7 +133,7 @@ impl Pipe {
 
     /// Takes all decrypted data, since epoll does not know of data that the TLS session holds.
     fn fill_tls(&mut self) -> io::Result<Filled> {
-        let tls = self.tls.as_mut().expect("the caller looked");
+        let tls = self.tls.as_mut().expect("checked by the caller");
         let mut closed = false;
         match tls.read_tls(&mut self.stream) {
             Ok(0) => closed = true,

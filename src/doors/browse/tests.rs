@@ -76,7 +76,7 @@ fn pagination_visits_every_item_once() {
     apply(&mut machine, RealmId::Catalog, WRITE, &payload);
     let browser = Browser::default();
     let mut asked = browser.ask("");
-    assert!(browser.take("", &mut asked).is_none(), "nobody has made it");
+    assert!(browser.take("", &mut asked).is_none(), "the picture has not been made");
     see(&browser, &machine);
     let picture = browser.take("", &mut asked).unwrap();
     assert!(browser.take("", &mut asked).is_none(), "the second needs its own");
@@ -206,7 +206,7 @@ fn the_readable_history_of_a_key_is_paginated() {
     apply(&mut machine, RealmId::Kv, ops::WRITE, &Op::Compact { revision: 100 }.encode());
     let all = shown(&browser, &machine, "history", "at=k");
     let told = rows(&all, ["revision"]);
-    assert_eq!(told.last().unwrap()[0], "100", "what was before is compacted");
+    assert_eq!(told.last().unwrap()[0], "100", "earlier revisions are compacted");
     assert_eq!(shown(&browser, &machine, "history", "at=nosuch"), Value::Null);
 }
 

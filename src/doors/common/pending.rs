@@ -513,7 +513,7 @@ mod tests {
         assert_eq!(pending.answered(first), Some(who(9)));
         let second = pending.ask(who(10));
         assert_eq!(second as u32, first as u32, "the slot is used again");
-        assert_eq!(pending.answered(first), None, "a late repeat finds nobody");
+        assert_eq!(pending.answered(first), None, "a late duplicate finds no waiter");
         assert_eq!(pending.answered(second), Some(who(10)));
         assert_eq!(pending.reading(), 0);
     }

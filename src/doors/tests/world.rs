@@ -42,7 +42,7 @@ impl Net for Wires {
         self.closed.push(conn);
     }
     fn dial(&mut self, _token: u64, _to: SocketAddr) {
-        panic!("edges dial nobody");
+        panic!("an edge never dials");
     }
 
     fn send_datagrams(&mut self, by: Listener, all: &Datagrams) {

@@ -187,7 +187,7 @@ mod tests {
         register.begin_at(u64::MAX);
         let [one, two] = [(); 2].map(|()| register.open(NodeId(3), Nanos(0)));
         assert!(one != two && one >> 56 == 3 && two >> 56 == 3);
-        assert!(register.attach(one, Nanos(5)), "the server has not heard that the connection is gone");
+        assert!(register.attach(one, Nanos(5)), "the server has not noticed the disconnect");
         register.leave(one, Nanos(10));
         register.leave(one, Nanos(20));
         assert!(register.attach(one, Nanos(19)));
@@ -195,6 +195,6 @@ mod tests {
         assert!(!register.attach(one, Nanos(30)) && !register.attach(77, Nanos(0)));
         register.close(two);
         (0..64).for_each(|_| _ = register.open(NodeId(3), Nanos(99)));
-        assert_eq!(register.len(), 64, "who has run out is forgotten");
+        assert_eq!(register.len(), 64, "expired sessions are removed");
     }
 }

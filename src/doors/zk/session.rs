@@ -490,7 +490,7 @@ impl Session {
     /// Takes the first item, which has its answer, out of the queue.
     fn answered(&mut self, door: &Zk, now: Nanos) -> Item {
         let item = self.queue.pop_front().expect("an answer to a request");
-        assert!(item.step.is_asked(), "what is ready does not stay in front");
+        assert!(item.step.is_asked(), "a completed request never stays at the front");
         self.issued -= 1;
         self.asked -= 1;
         self.lists -= u32::from(is_list(item.code));
@@ -533,7 +533,7 @@ impl Session {
         let next = &mut self.queue[self.issued];
         match &mut next.step {
             Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => {
-                unreachable!("it is beyond those asked")
+                unreachable!("this request has not been submitted")
             }
             Step::Ready { .. } | Step::Hang => {
                 // A finished item does not block the requests behind it.
@@ -563,7 +563,9 @@ impl Session {
                 let (err, body) = self.on_table(door, cx, item.code, &record);
                 (err, body, false)
             }
-            Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => unreachable!("it waits for its answer"),
+            Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => {
+                unreachable!("this request is still pending")
+            }
         };
         let zxid = match item.code {
             op::AUTH | op::SASL => 0,

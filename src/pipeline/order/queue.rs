@@ -197,7 +197,7 @@ mod tests {
 
     /// Clients with one write at a time each: two of them never wait for each other, the third does.
     #[test]
-    fn a_crowd_of_small_writes_shares_batches() {
+    fn many_small_writes_share_batches() {
         let batch = |writes: usize| BATCH_HEAD + writes * 200;
         assert!(!is_outweighed(batch(1), 0));
         assert!(!is_outweighed(batch(1), batch(1)));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_that_no_batch_holds_goes_in_pieces() {
+    fn a_turn_too_large_for_one_batch_is_split() {
         let origin = Origin::new(NodeId(1), 2, BootCount(7));
         let sizes: Vec<usize> =
             (0..4000).map(|nth| if nth == 1000 { 900 << 10 } else { nth % 1500 }).collect();

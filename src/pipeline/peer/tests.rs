@@ -273,7 +273,7 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert_eq!((whom, &asked.page[..]), (conn(1), "node"));
     answers.send((conn(7), b"of one who is gone".to_vec()));
     answers.send((whom, b"all well".to_vec()));
-    assert!(peers.pending(), "nobody would look for the answer");
+    assert!(peers.pending(), "the stage must keep polling for the response");
     peers.turn(Nanos(1), &mut wires);
     let (to, sent) = wires.sent.remove(0);
     assert_eq!((to, take_answer(&sent), wires.sent.len()), (conn(1), Ok(Some(&b"all well"[..])), 0));

@@ -484,5 +484,5 @@ fn accepted_appends_may_exceed_the_segment_limit() {
     }
     assert_eq!((failed(&rig).is_none(), rig.durable), (true, Index(30)));
     let full = rig.heard.iter().filter(|out| matches!(out, StoreOut::Full(true))).count();
-    assert_eq!(full, 1, "it was said, and whoever heard it asked for nothing more");
+    assert_eq!(full, 1, "the full log is reported once");
 }

@@ -371,7 +371,7 @@ impl Catalog {
             },
             Step::EndBound(start) => match self.first_below(Place::Bound, start) {
                 Some(bound) => {
-                    self.end_session(bound.last_chunk().expect("it ends with an id"));
+                    self.end_session(bound.last_chunk().expect("the key ends with an id"));
                     true
                 }
                 None => false,

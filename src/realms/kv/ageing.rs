@@ -139,6 +139,6 @@ mod tests {
         assert!(ageing.past.len() < 12, "no more than is needed");
         let mut fresh = Ageing::new(Keep::Span(10 * MINUTE));
         fresh.pass(Nanos(1_000 * MINUTE), 9);
-        assert_eq!(fresh.old(), None, "what was there before is not known");
+        assert_eq!(fresh.old(), None, "the age of earlier revisions is unknown");
     }
 }

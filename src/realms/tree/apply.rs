@@ -398,7 +398,7 @@ impl Tree {
         if !self.is_due(path, at.ticks) && !reaps_written {
             return;
         }
-        let node = self.head(path).expect("it is due");
+        let node = self.head(path).expect("a due node exists");
         let parent = self.head(paths::split(path).0).expect("a node has a parent");
         self.unlink(path, &node, parent, self.zxid, &mut effects.changes);
     }

@@ -251,7 +251,7 @@ fn acls_protect_nodes_and_are_reference_counted() {
     assert_eq!(world.set("/mine", b"", 7), Err(code::NO_AUTH), "permission before the version");
     assert_eq!(world.delete("/mine", -1), 0, "deleting asks the parent");
     world.ids = clean;
-    assert_eq!(world.tree.store.tables[table::ACLS].len(), 0, "nobody uses the list any more");
+    assert_eq!(world.tree.store.tables[table::ACLS].len(), 0, "the unused ACL is removed");
 
     assert_eq!(world.client(op::CREATE, &own).0, 0);
     let mut set = Vec::new();

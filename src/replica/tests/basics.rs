@@ -213,7 +213,7 @@ fn leadership_is_handed_over_without_a_gap() {
 
 /// The followers commit without the leader's disk. The leader soon transfers leadership nevertheless, and says why.
 #[test]
-fn a_leader_whose_disk_stands_still_hands_over() {
+fn a_leader_with_a_stalled_disk_hands_over() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let slow = world.leader();
@@ -343,7 +343,7 @@ fn a_joiner_that_leads_commits() {
         };
         twin.poll_effects().filter_map(wanted).next_back()
     };
-    let written = marks(&mut twin).expect("it stands");
+    let written = marks(&mut twin).expect("the node campaigns");
     twin.on_marked(Nanos(2), &written);
     for &from in &others {
         let last_entry = LastEntry { history: Epoch(1), last };

@@ -40,7 +40,7 @@ fn a_log_that_stays_full_asks_for_a_snapshot_in_its_place() {
 
 /// Found by reading: a node whose snapshot turned out to be damaged during its election led without a state.
 #[test]
-fn a_node_that_loses_its_state_while_it_stands_does_not_lead() {
+fn a_candidate_that_loses_its_state_does_not_lead() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let gone = world.leader();
@@ -122,7 +122,7 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
 /// Found by reading: when too many disks were known, that of the lowest node id was forgotten, even if it was a member. An
 /// old copy of it would then have been accepted.
 #[test]
-fn a_member_is_not_forgotten_for_the_sake_of_strangers() {
+fn non_members_do_not_displace_a_member() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let member = world.nodes[0].member_id();

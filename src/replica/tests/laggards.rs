@@ -112,7 +112,7 @@ fn log_that_a_member_lacks_is_retained_while_there_is_room() {
 }
 
 #[test]
-fn the_leader_counts_what_a_majority_has_room_for() {
+fn the_leader_tracks_the_free_space_of_a_majority() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();

@@ -31,7 +31,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_leader_that_was_answered_reads_alone_and_only_for_so_long() {
+fn a_leader_reads_locally_until_its_lease_expires() {
     let (mut world, leader, _) = Cluster::leased();
     world.cut = vec![leader]; // From here on it receives no messages.
     assert!(world.reads_alone(leader, 1));
@@ -44,7 +44,7 @@ fn a_leader_that_was_answered_reads_alone_and_only_for_so_long() {
 /// A leader that was paused between reading the clock and the socket would answer reads that arrived after its lease
 /// had ended.
 #[test]
-fn a_read_waits_for_a_later_look_at_the_clock() {
+fn a_read_waits_for_a_fresh_clock_reading() {
     let (mut world, leader, _) = Cluster::leased();
     let now = world.now;
     let node = world.node(leader);
@@ -58,7 +58,7 @@ fn a_read_waits_for_a_later_look_at_the_clock() {
 }
 
 #[test]
-fn a_refused_port_does_not_end_what_binds_a_follower() {
+fn a_refused_connection_does_not_release_a_follower_from_the_lease() {
     let (mut world, leader, [one, two]) = Cluster::leased();
     world.cut = vec![leader];
     let last_contact = world.now;
@@ -98,7 +98,7 @@ fn a_restarted_node_waits_before_it_votes() {
     let ask = Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: false, lost: None });
     world.node(one).state = State::Follower { leader: None };
     world.node(one).on_message(now, sender, ask.clone());
-    assert!(world.node(one).promised() < epoch, "it is bound by what it may have said before");
+    assert!(world.node(one).promised() < epoch, "a lease from before the restart may still apply");
     world.node(one).on_tick(Nanos(now.0 + 10 * MS));
     world.node(one).on_message(Nanos(now.0 + 1000 * MS), sender, ask);
     assert_eq!(world.node(one).promised(), epoch);

@@ -67,7 +67,7 @@ fn the_loss_of_every_snapshot_is_reported() {
 
 /// Seed 39.
 #[test]
-fn alone_a_node_without_its_snapshot_says_so() {
+fn a_single_node_reports_a_lost_snapshot() {
     let mut world = Cluster::new(1);
     world.nodes[0].snapshots.on_state_lost();
     let deadline = world.nodes[0].deadline();
@@ -92,7 +92,7 @@ fn no_change_of_members_goes_into_a_full_log() {
 
 /// Seed 7028: a batch that the leader cannot commit without this node is taken in the end; others are not.
 #[test]
-fn a_full_log_takes_what_is_not_decided_after_a_while() {
+fn a_full_log_eventually_accepts_uncommitted_batches() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
@@ -243,7 +243,7 @@ fn an_impasse_is_reported_once() {
 
 /// Nodes that wait for a majority to return know no more than that: they report nothing about logs.
 #[test]
-fn a_minority_does_not_judge() {
+fn a_minority_does_not_report_an_impasse() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let leader = world.leader();
@@ -255,7 +255,7 @@ fn a_minority_does_not_judge() {
 /// Found by reading: a node that had lost the snapshot under its log asked for any snapshot. It was offered one below the
 /// start of its log, could not use it, and no newer one was made.
 #[test]
-fn a_lost_state_is_asked_for_from_where_the_log_begins() {
+fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
     let world = Cluster::new(3);
     let mut node = with_losses(&world, 1, 4, &[SlotState::Present; 4]);
     let deadline = node.deadline();

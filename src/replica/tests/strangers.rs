@@ -107,7 +107,7 @@ fn a_removed_member_cannot_order_anything_by_a_configuration_that_it_has_made_up
 }
 
 #[test]
-fn no_member_leaps_to_an_epoch_that_no_elections_explain() {
+fn an_implausibly_high_epoch_is_ignored() {
     let mut world = Cluster::new(3);
     world.run(3_000);
     let (leader, before) = (world.leader(), world.node(world.leader()).promised());

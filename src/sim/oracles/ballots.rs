@@ -79,7 +79,7 @@ impl Oracles {
         if let Some(epoch) = replica.stands() {
             self.ballots.stood.entry((epoch, me)).or_insert(true_claim);
         }
-        let view = self.views.get_mut(&me).expect("looked at before");
+        let view = self.views.get_mut(&me).expect("checked before");
         let vote = replica.vote().map(|voice| (promised, voice));
         if std::mem::replace(&mut view.vote, vote) == vote || view.fresh {
             return Ok(());
@@ -153,7 +153,7 @@ impl Oracles {
     ) -> Result<(), String> {
         let (me, epoch, log) = (replica.me(), replica.promised(), replica.log());
         for (voice, upto) in replica.counted() {
-            let view = self.views.get_mut(&me).expect("looked at before");
+            let view = self.views.get_mut(&me).expect("checked before");
             let known = view.counted.entry(voice).or_default();
             if upto == Index(0) || std::mem::replace(known, (epoch, upto)) == (epoch, upto) {
                 continue;
@@ -184,7 +184,7 @@ impl Oracles {
     /// settled on another. A damaged batch is never treated as absent, even if it was not committed.
     pub(super) fn look_at_claim(&mut self, replica: &Replica) -> Result<(), String> {
         let (me, log) = (replica.me(), replica.log());
-        let view = self.views.get_mut(&me).expect("looked at before");
+        let view = self.views.get_mut(&me).expect("checked before");
         let counts = &replica.counts;
         let moved = counts.cuts + counts.installs + counts.settled;
         if moved != view.moved || replica.is_starting_over() {

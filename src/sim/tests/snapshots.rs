@@ -47,7 +47,7 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
         let (mut world, base, newest) = with_two(voters);
         world.machine(ONE).disk.flip(File::Snapshot(base), 100, 3);
         goes_on(&mut world);
-        let counts = world.machines[0].replica().expect("it runs").counts;
+        let counts = world.machines[0].replica().expect("the process runs").counts;
         assert_eq!((counts.installs, counts.refetches), (0, 0), "{voters} voters: no snapshot is fetched");
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.

@@ -14,7 +14,7 @@ pub const FORM: &str = r#"Each part may be left out:
     "then": [ {"put": "a", "value": "2"}, {"del": "old/", "prefix": true}, {"get": "b"} ],
     "else": [ {"get": "a"} ] }
 
-`is` is =, !=, < or >. What is compared is a key's value, its version (0: there is none), or the revision at which it was
+`is` is =, !=, < or >. A condition tests a key's value, its version (0: there is none), or the revision at which it was
 `created` or `modified`. Prints a line for each step that was taken; exit status 3 if a condition did not hold."#;
 
 #[derive(Deserialize)]

@@ -82,7 +82,7 @@ def clients(browser, home, nodes):
     browser.press(f"End {holder.client_id[0]:x}")
     browser.sees("must open a new one")
     browser.look("dialog-session")
-    assert not lost.is_set() and not acquired.is_set(), "nobody has agreed yet"
+    assert not lost.is_set() and not acquired.is_set(), "the action is not confirmed yet"
     browser.press("End the session", "dialog")
     browser.sees("has ended.")
     assert lost.wait(10) and acquired.wait(10)

@@ -72,7 +72,7 @@ def equal_ids(world):
     both = [world.a.address, world.b.address]
     for host in (world.a, world.b):
         world.register(host)
-    assert world.healthy() == [], "nobody serves yet"
+    assert world.healthy() == [], "no instance is healthy yet"
     serving = [world.serve(host) for host in (world.a, world.b)]
     eventually(lambda: world.healthy() == both)
     serving[1].kill()

@@ -282,7 +282,7 @@ def member_changes(world):
 def move_leader(world):
     status = data("endpoint", "status", "--cluster")
     if len(status) < 2:
-        raise LeftOut("a cluster of one has nobody to lead it instead")
+        raise LeftOut("a single node cannot transfer leadership")
     leader = status[0]["Status"]["leader"]
     ids = {one["Status"]["header"]["member_id"]: one["Endpoint"] for one in status}
     next_one = next(id for id in ids if id != leader)

@@ -210,7 +210,7 @@ class Keys:
             until = time.time() + 5
             while len(heard[0].said) != len(heard[1].said) and time.time() < until:
                 time.sleep(0.002)
-            same("what was told to " + what, *[one.said for one in heard])
+            same("the responses to " + what, *[one.said for one in heard])
             wait[2] -= 1
             if wait[2] < 0:
                 self.end(wait)
@@ -218,7 +218,7 @@ class Keys:
 
     def end(self, wait):
         time.sleep(0.02)
-        same("what was told in the end to " + wait[0], *[one.said for one in wait[1]])
+        same("the final responses to " + wait[0], *[one.said for one in wait[1]])
         [one.end() for one in wait[1]]
 
     def expire(self):

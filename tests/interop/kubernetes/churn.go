@@ -141,7 +141,7 @@ func (t *test) follow(name string, store storage.Interface, at int, p *progress)
 			case last != 0 && ended.IsZero():
 				ended = time.Now()
 			case last != 0 && time.Since(ended) > patience:
-				t.fail("a watch through %s heard nothing after revision %d, the last is %d", name, at, last)
+				t.fail("a watch through %s received nothing after revision %d, the last is %d", name, at, last)
 			}
 			select {
 			case e, more := <-w.ResultChan():

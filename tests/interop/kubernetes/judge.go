@@ -155,7 +155,7 @@ func (t *test) judgeEvents(through string, events []change, answered map[int]cha
 		case isKnown:
 			t.fail("through %s came %v for %v", through, c, known)
 		case c.kind == watch.Deleted && !maybe.maybeDeleted[c.name] || c.kind != watch.Deleted && !maybe.maybePut[c.value]:
-			t.fail("through %s came %v, which nobody did", through, c)
+			t.fail("%s delivered %v, which no client wrote", through, c)
 		}
 	}
 	if found == len(answered) {

@@ -45,7 +45,7 @@ fn network(address: IpAddr) -> [u8; 7] {
             let [a, b, c, _] = ip.octets();
             [0, 0, 0, 0, a, b, c] // No routable IPv6 address has this prefix.
         }
-        IpAddr::V6(ip) => *ip.octets().first_chunk().expect("it has 16"),
+        IpAddr::V6(ip) => *ip.octets().first_chunk().expect("an IPv6 address has 16 bytes"),
     }
 }
 

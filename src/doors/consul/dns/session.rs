@@ -25,7 +25,7 @@ impl Session {
     }
 
     pub fn respond(&mut self, cx: &mut Cx<'_>, message: &[u8]) {
-        let length = u16::try_from(message.len()).expect("it was made to fit");
+        let length = u16::try_from(message.len()).expect("the message fits its size limit");
         cx.out().extend_from_slice(&length.to_be_bytes());
         cx.out().extend_from_slice(message);
         self.is_busy = false;

@@ -65,7 +65,7 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     new.bytes(waiter, format!("GET /v1/kv/gone?index={index} HTTP/1.1\r\n\r\n").as_bytes());
     let (status, said, _) = restore(&mut new, conn, &archive);
     assert_eq!((status, &said[..]), (200, ""));
-    assert_eq!(parse(&heard(&mut new, waiter)).0, 404, "whoever waits hears of it");
+    assert_eq!(parse(&heard(&mut new, waiter)).0, 404, "the restore wakes the blocking query");
     assert_eq!(shown.map(|path| ask(&mut new, conn, &format!("GET {path}"), "").1), before);
     assert_eq!(ask(&mut new, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
     let (_, _, now) = ask(&mut new, conn, "GET /v1/catalog/nodes", "");

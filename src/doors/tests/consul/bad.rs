@@ -109,7 +109,7 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
             "X-Content-Type-Options: nosniff",
             "Content-Security-Policy: sandbox",
         ] {
-            assert!(raw.contains(header), "a browser would run what somebody has put there: {raw}");
+            assert!(raw.contains(header), "a browser would execute the stored value: {raw}");
         }
     }
 }

@@ -43,7 +43,7 @@ fn a_check_is_probed_every_interval_and_its_findings_are_written() {
     let conn = connect(&mut world, 1);
     register(&mut world, conn, r#"{"Name":"c","TCP":"10.0.0.9:1","Interval":"5s","Timeout":"3s"}"#);
     let mut all = wait(&mut world, conn, 6);
-    assert_eq!(all.len(), 1, "nobody is asked again who has not answered");
+    assert_eq!(all.len(), 1, "a pending probe is not repeated");
     let probe = all.pop().unwrap();
     assert_eq!(probe.timeout.0, 3 * SECOND);
     (probe.done)("passing", "fine".into());

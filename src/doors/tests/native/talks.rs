@@ -48,7 +48,7 @@ fn talks_match_their_expected_output() {
         if std::env::var_os("TALKS").is_some_and(|how| how == "write") {
             std::fs::write(&path, now).unwrap();
         } else {
-            assert_eq!(now, text, "{} goes otherwise; TALKS=write writes it down", path.display());
+            assert_eq!(now, text, "{} differs; update it with TALKS=write", path.display());
         }
     }
 }
@@ -76,7 +76,7 @@ impl Stage {
                 self.world.bytes(self.conns[who], &bytes);
             }
             [who, what, request, ref rest @ ..] => self.ask(who, what, request.parse().unwrap(), rest),
-            _ => panic!("what is {command:?}?"),
+            _ => panic!("unknown command {command:?}"),
         }
         if self.held {
             while self.world.turn() {}
@@ -117,7 +117,7 @@ impl Stage {
             "cancel" => (Ask::CancelWatch, number(0).to_le_bytes().to_vec()),
             "keep-alive" => (Ask::KeepAlive, number(0).to_le_bytes().to_vec()),
             "ping" => (Ask::Ping, Vec::new()),
-            _ => panic!("nobody knows how to {what}"),
+            _ => panic!("unknown operation {what}"),
         };
         let mut frame = Vec::new();
         wire::put_frame(&mut frame, ask as u8, request, &body);

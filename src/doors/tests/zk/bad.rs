@@ -71,7 +71,7 @@ fn the_frame_size_limit_matches_zookeeper() {
 }
 
 #[test]
-fn a_session_is_opened_once_and_before_all_else() {
+fn the_handshake_comes_first_and_only_once() {
     // A request in place of the handshake parses as an invalid handshake, or as one for an unknown session.
     let mut bench = bench();
     let conn = bench.connect("10.0.0.7:999".parse().unwrap());

@@ -265,7 +265,7 @@ impl Bench {
     /// Answers the pending membership change with `verdict`, and returns that change.
     pub fn leader_says(&mut self, verdict: Verdict) -> MemberChange {
         let (tag, change) = self.pending.changes.pop().expect("the leader is asked");
-        let Some(Who { conn, token, .. }) = self.pending.answered(tag) else { panic!("nobody waits") };
+        let Some(Who { conn, token, .. }) = self.pending.answered(tag) else { panic!("no waiter") };
         let (door, mut room) =
             (&mut self.door, Room { connections: &mut self.connections, pending: &mut self.pending });
         room.with(conn, |session, cx| door.on_answer(session, cx, token, Answer::Changed(verdict)));

@@ -62,5 +62,5 @@ fn a_local_session_can_be_resumed_on_the_same_server() {
     };
     let heard = back(&mut bench, client.session);
     assert_eq!(heard[4..], client.session.to_be_bytes(), "{password:?}");
-    assert_eq!(back(&mut bench, client.session + 1), [0; 12], "nobody knows that one");
+    assert_eq!(back(&mut bench, client.session + 1), [0; 12], "the session is unknown");
 }

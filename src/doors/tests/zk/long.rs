@@ -1,4 +1,4 @@
-//! Reads that are more than a turn's work.
+//! Reads that take more than one turn.
 
 use quorate_realms::tree::ops::op;
 

@@ -221,7 +221,7 @@ fn an_event_comes_before_the_reply_that_caused_it() {
     two.send(&mut bench, op::DELETE, &number("/w", -1));
     bench.settle();
     let kinds: Vec<_> = events(&one.hear(&mut bench)).into_iter().map(|e| (e.1, e.2)).collect();
-    assert_eq!(kinds, [(2, "/w".to_string())], "a deletion is told once");
+    assert_eq!(kinds, [(2, "/w".to_string())], "a deletion causes one event");
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn installing_a_snapshot_closes_all_connections() {
     let mut bench = bench();
     let (one, two) = (Client::new(&mut bench), Client::new(&mut bench));
     bench.jump();
-    assert!(bench.take(one.conn).1 && bench.take(two.conn).1, "nobody knows what their watches missed");
+    assert!(bench.take(one.conn).1 && bench.take(two.conn).1, "their watches may have missed events");
 }
 
 #[test]
@@ -472,7 +472,7 @@ fn bad_input_gets_the_expected_response() {
     assert_eq!(ask(op::MULTI, &[0, 0, 0, 14, 0]), (Some(code::MARSHALLING_ERROR), false), "half a header");
     let mut trailing = read("/", false);
     trailing.extend_from_slice(b"more");
-    assert_eq!(ask(op::GET_DATA, &trailing), (Some(0), false), "what follows a record is ignored");
+    assert_eq!(ask(op::GET_DATA, &trailing), (Some(0), false), "trailing bytes are ignored");
     let mut huge = Vec::new();
     huge.put_i64(0);
     huge.put_i32(i32::MAX);

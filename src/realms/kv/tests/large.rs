@@ -128,7 +128,7 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
         assert_eq!(pages(&kv, all(0)).0.len(), 2_600, "half a deletion is seen");
         assert_eq!(pages(&kv, all(flag::DESCEND)).0.len(), 2_600, "half a deletion is seen");
         let bytes = history(&kv, revision + 1);
-        assert_eq!(Reply::take(&mut &bytes[..]).unwrap().body.len(), 16, "half a deletion is told");
+        assert_eq!(Reply::take(&mut &bytes[..]).unwrap().body.len(), 16, "a partial deletion is visible");
     }
     assert!(turns >= 10, "{turns}");
     assert_eq!((kv.revision(), pages(&kv, all(0)).0.len()), (revision + 1, 200));

@@ -67,7 +67,11 @@ fn a_write_over_the_quota_raises_the_alarm() {
     assert_eq!(maintain(&mut kv, &Maintain::Clear(full)), (Status::Ok, vec![alarm::NO_SPACE, 77]));
     assert_eq!(maintain(&mut kv, &Maintain::Clear(full)), (Status::Ok, vec![]));
     assert_eq!(status(&mut kv, &put("a", "1")), Status::Ok);
-    assert_eq!(status(&mut kv, &put("a", vec![0; 20_000])), Status::NoSpace, "what it would come to counts");
+    assert_eq!(
+        status(&mut kv, &put("a", vec![0; 20_000])),
+        Status::NoSpace,
+        "the size after the write counts"
+    );
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn a_touch_renews_nothing_once_authentication_is_on() {
             act(&mut kv, &Act::Enable { secret: [7; 32] });
         }
         kv.lead(Nanos(0));
-        assert!(kv.touch(7, Nanos::from_millis(5_000)), "nobody is told that the lease is gone");
+        assert!(kv.touch(7, Nanos::from_millis(5_000)), "the lease is not reported as gone");
         let mut due = Vec::new();
         kv.due(Nanos::from_millis(10_000), 10, &mut due);
         assert_eq!(due.len(), usize::from(is_on), "authentication: {is_on}");

@@ -121,7 +121,7 @@ fn certificates_are_restricted_by_name_or_generated() {
         planned(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
     let peers = plan.config.by_host.unwrap().peers.unwrap();
     assert_eq!(peers.names, Names::Common(vec!["x".into(), "y".into()]));
-    assert!(peers.crl.is_some() && plan.made.is_empty(), "whoever names files uses them");
+    assert!(peers.crl.is_some() && plan.made.is_empty(), "explicit files take precedence");
 
     let plan =
         planned(&[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())

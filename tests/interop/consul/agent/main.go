@@ -21,7 +21,7 @@ type check struct {
 
 var checks = []check{
 	{"a service with a TTL check", refreshes},
-	{"a check that nobody refreshes is critical", expires},
+	{"an unrefreshed check turns critical", expires},
 	{"maintenance of a service and of the node", maintenance},
 	{"a check that the server probes", probes},
 	{"a plan for one local service", watches},

@@ -161,6 +161,6 @@ func locks(w *world) error {
 	case err := <-leads:
 		return first(err, two.Unlock(), two.Destroy())
 	case <-time.After(patience):
-		return errors.New("nobody leads any more")
+		return errors.New("there is no leader any more")
 	}
 }

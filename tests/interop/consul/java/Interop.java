@@ -77,7 +77,7 @@ public class Interop {
         String mine = ids.get(0), theirs = ids.get(1);
         want(one.keyValueClient().acquireLock(scope, "mine", mine), "a free lock is taken");
         want(!other.keyValueClient().acquireLock(scope, "theirs", theirs), "one that is held is not");
-        want(other.keyValueClient().getSession(scope).get().equals(mine), "everybody sees who has it");
+        want(other.keyValueClient().getSession(scope).get().equals(mine), "other clients see the holder");
         want(one.sessionClient().renewSession(mine).isPresent(), "a session is renewed");
         one.sessionClient().destroySession(mine);
         want(other.keyValueClient().acquireLock(scope, "theirs", theirs), "it is free when its session is gone");

@@ -94,7 +94,7 @@ func requestMetadata(t *test) {
 	for _, pairs := range [][]string{
 		{rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader},
 		{rpctypes.MetadataClientAPIVersionKey, "3.7"},
-		{rpctypes.TokenFieldNameGRPC, "a token that nobody gave"},
+		{rpctypes.TokenFieldNameGRPC, "an unknown token"},
 	} {
 		_, err := kv.Range(metadata.AppendToOutgoingContext(t.ctx, pairs...), request)
 		t.ok(err)

@@ -103,7 +103,7 @@ func election(t *test) {
 			t.same("that the observer goes on", open, true)
 			t.same("the observed leader", string(answer.Kvs[0].Value), want)
 		case <-t.ctx.Done():
-			t.fail("the observer was not told of %s", want)
+			t.fail("the observer did not receive %s", want)
 		}
 	}
 	t.ok(first.Campaign(t.ctx, "one"))

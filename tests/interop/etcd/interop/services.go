@@ -61,7 +61,7 @@ func electionService(t *test) {
 		t.same(what, status.Convert(err).Code().String()+" "+status.Convert(err).Message(), "Unknown "+want)
 	}
 	refused("a post without candidates", "Leader", record(name), "election: no leader")
-	refused("to proclaim for nobody", "Proclaim", nil, `"leader" field must be provided`)
+	refused("to proclaim without a leader", "Proclaim", nil, `"leader" field must be provided`)
 	won, err := t.call(t.ctx, service+"Campaign", record(name, one, "one"))
 	t.ok(err)
 	first := []byte(text(won, 2))

@@ -48,7 +48,7 @@ func (t *test) response(events clientv3.WatchChan) clientv3.WatchResponse {
 		}
 		return r
 	case <-time.After(longest / 3):
-		t.fail("a watch said nothing for %v", longest/3)
+		t.fail("a watch received nothing for %v", longest/3)
 	}
 	panic("not reached")
 }
@@ -73,7 +73,7 @@ func (t *test) hear(events clientv3.WatchChan, want ...string) {
 			}
 		}
 	}
-	t.same("what a watch heard", strings.Join(heard, ", "), strings.Join(want, ", "))
+	t.same("the events of a watch", strings.Join(heard, ", "), strings.Join(want, ", "))
 }
 
 func watch(t *test) {
