@@ -1,4 +1,4 @@
-//! The course of single batches at one node, step by step: the last ones, and the slowest of each minute of the last hour.
+//! Step-by-step timings of individual batches at one node: the latest batches, and the slowest of each minute of the last hour.
 //! Operators use them to find out why a write was slow.
 
 use std::collections::VecDeque;
@@ -110,7 +110,7 @@ impl Traces {
         }
     }
 
-    /// On the leader: the first command of the batch that has just begun had waited for so long to be proposed.
+    /// On the leader: records how long the batch's first command waited to be proposed.
     pub fn on_waited(&mut self, index: Index, waited: Nanos) {
         if let Some(newest) = self.open.back_mut().filter(|open| open.index == index) {
             newest.waited = waited;

@@ -27,14 +27,14 @@ use crate::snapshots::{Loading, Saving};
 
 /// Commands applied in one turn: half a millisecond of small writes.
 pub const COMMANDS_PER_TURN: usize = work::TURN / work::COMMAND;
-/// A page that is copied for a command, since a snapshot still needs it, counts as so many more commands.
+/// Copying a page that a snapshot still needs costs as much of the turn's budget as this many commands.
 pub const COMMANDS_PER_COPY: usize = 2;
 /// A batch of this many bytes takes some twenty microseconds to apply.
 const LONG_BYTES: usize = 8 << 10;
 /// Bytes of changes that count as one more command: ending a session with many ephemerals is long work.
 const CHANGES_PER_COMMAND: usize = 128;
-/// The most commands of timers in the log at a time. Clients' commands wait behind them, and the end of a lease deletes its keys;
-/// a realm with expensive commands stays below this.
+/// The limit on pending commands from timers. Clients' commands wait behind them, and a lease's expiry deletes its keys. A realm
+/// with expensive commands uses a lower limit.
 const DUE_PENDING_MAX: usize = 128;
 /// How often a leader looks for expired timers: those of one interval go into the log together.
 const DUE_EVERY: Nanos = Nanos(10_000_000);
@@ -65,7 +65,7 @@ pub struct Apply {
     /// Confirmed reads that wait for their index.
     waiting: BTreeMap<Index, Vec<Reads>>,
     leading: bool,
-    /// The epoch in which this node is about to lead: once its first batch is applied, so is all that was decided before.
+    /// The epoch that this node is about to lead. Once its first batch is applied, all earlier commits are applied too.
     leading_epoch: Option<Epoch>,
     ticks: Nanos,
     /// Leader: the cluster's time at a moment of this machine's clock, and when `ticks` is next updated from it.
@@ -79,11 +79,11 @@ pub struct Apply {
     outcomes: Vec<Outcomes>,
     changes: Changes,
     own: Vec<(u8, u64)>,
-    /// Edge lanes that still have to be told that a snapshot replaced the state: (lane, first sequence that may have an outcome).
+    /// Edge lanes to notify that a snapshot replaced the state: (lane, first sequence that may have an outcome).
     jumped: Vec<(u8, u64)>,
     /// Touches of sessions and leases that are unknown here: checked again when all batches are applied.
     unknown_touches: Vec<(NodeId, Vec<(u8, u64)>)>,
-    /// Order was told something in this turn that it must act on.
+    /// This turn has sent order a message that it must act on.
     told: bool,
     /// The feature level that order knows to be in force.
     level: u16,
@@ -230,7 +230,7 @@ impl Apply {
         (whole && self.loading.is_none() && !self.stateless).then(|| self.machine.digest())
     }
 
-    /// Whether a lane has input. Reads that a state cannot answer before it is loaded are no reason for another turn.
+    /// Whether a lane has input. Reads that wait for the state to load do not count.
     pub fn pending(&self) -> bool {
         !self.lanes.order.1.is_empty()
             || (self.serves()
@@ -325,7 +325,7 @@ impl Apply {
         }
     }
 
-    /// Tells the edges of a replaced state before any result of the new one. Apply waits for an edge whose lane is full.
+    /// Notifies the edges of a replaced state before sending any new results. Waits if an edge's lane is full.
     fn announce_jump(&mut self) {
         let edges = &mut self.lanes.edges;
         self.jumped.retain(|&(lane, below)| {
@@ -359,7 +359,7 @@ impl Apply {
                     if self.leading {
                         self.machine.lead(self.ticks);
                     } else if epoch.is_some() {
-                        // What this node had as the time in an earlier epoch may be ahead of the cluster's time.
+                        // This node's time from an earlier epoch may be ahead of the cluster's time.
                         self.ticks = Nanos(0);
                     }
                 }
@@ -385,7 +385,7 @@ impl Apply {
 
     // Commands.
 
-    /// Outcomes, answers and news each take a slot of a lane; batches wait while an edge or order lags.
+    /// Whether the lanes to the edges and to order have room for a batch's output. Batches wait while they do not.
     fn others_have_room(&self) -> bool {
         self.lanes.order.0.room() > 4 && self.lanes.edges.iter().all(|(tx, _)| tx.room() > 4)
     }

@@ -42,7 +42,7 @@ pub struct Edge {
     lanes: Lanes,
     doors: Doors,
     connections: Connections,
-    /// This node hears from a leader that a quorum follows.
+    /// This node is in contact with a leader that a quorum follows.
     serving: bool,
     /// Parcels wait for room in a lane.
     held_back: bool,
@@ -52,7 +52,7 @@ pub struct Edge {
     taken: u64,
     /// The last parcel from apply, while it is not passed on completely.
     passing: Option<Passing>,
-    /// By the place of a door in the list of all; the last is for clients that have disconnected meanwhile.
+    /// Indexed by door. The last entry is for clients that have disconnected meanwhile.
     latencies: Vec<[Tally; OPS.len()]>,
 }
 
@@ -469,7 +469,7 @@ impl Edge {
     }
 }
 
-/// Where an item begins: each item has only its end.
+/// Returns an item's start offset. Items store only their end offsets.
 fn begin<T>(items: &[(T, u32)], at: usize) -> usize {
     at.checked_sub(1).map_or(0, |before| items[before].1 as usize)
 }

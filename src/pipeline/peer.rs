@@ -45,10 +45,10 @@ use crate::strangers::Strangers;
 pub enum PeerIn {
     Send {
         messages: Vec<(NodeId, Msg)>,
-        /// This node's standing: never older than what these messages say.
+        /// This node's standing, which is at least as recent as these messages.
         standing: Standing,
     },
-    /// The nodes to keep links to, and their addresses; what a joining node is told; and the keys that members must have.
+    /// The addresses of the nodes to keep links to, the member list for joining nodes, and the members' keys.
     Members {
         others: Vec<(NodeId, String)>,
         own: Option<SocketAddr>,
@@ -196,7 +196,7 @@ impl Peers {
         self.proofs.secrets = Some(secrets);
     }
 
-    /// Sets the port that other nodes are told. They see the IP address from which this node connects.
+    /// Sets the port to announce to other nodes. They take the IP address from this node's connections.
     pub fn listen_at(&mut self, port: u16) {
         self.listener = Some((Ipv4Addr::UNSPECIFIED, port).into());
     }

@@ -251,7 +251,7 @@ impl Station for LoopStages {
             tracing::error!("stopping: {why}");
             self.done = true;
         }
-        // The order stage hands leadership over first; the other loops keep running until they are told to stop.
+        // The order stage hands leadership over first. The other loops keep running until the drive stops them.
         let may_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
         let Some(until) = self.stops_by.filter(|_| may_stop) else { return turn };
         let is_closed = self.store.as_mut().is_none_or(|store| {

@@ -83,7 +83,7 @@ impl Replica {
         if matches!(msg, Msg::Membership { .. })
             || may(self.config().role(sender))
             || may(self.role_in_force(sender))
-            // A batch that fits a lost slot proves itself: any sender will do.
+            // A batch that matches a lost slot is verified by its hash, so any sender may supply it.
             || matches!(msg, Msg::Have { batch } if self.log.mends(batch))
         {
             return true;

@@ -1,4 +1,4 @@
-//! What this node's disk holds of its log: how far it is durable, which slots are damaged, and how they are repaired.
+//! The log on this node's disk: how far it is durable, which slots are damaged, and how they are repaired.
 
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;

@@ -182,7 +182,7 @@ impl Replica {
         }
         self.send(from, Msg::PreVoted { epoch, granted });
         if !granted && theirs < mine && is_campaigning {
-            // The other node no longer follows a leader. When this node asked it, it may still have done so.
+            // Request its vote again: it may have refused earlier because it still followed a leader.
             self.request_vote(from);
         }
     }
@@ -253,7 +253,7 @@ impl Replica {
         let bound = self.bound_until(now).is_some() && !transfer;
         if epoch > self.promised() {
             if bound || self.is_leader_alive(now) && !transfer {
-                return; // A leader that is alive is not deposed by a node that cannot hear it.
+                return; // A node that cannot reach a live leader must not depose it.
             }
             self.raise(now, epoch);
         }

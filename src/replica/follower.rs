@@ -79,8 +79,7 @@ impl Replica {
             let hint_epoch = self.log.epoch(hint).unwrap_or_default();
             return self.send(from, Msg::Mismatch { epoch, probe, hint, hint_epoch });
         }
-        // What a snapshot covers is committed, so the leader has it, too. (The message about an install may have been
-        // lost.)
+        // Batches under a snapshot are committed, so the leader has them too. (The message about an install may have been lost.)
         self.following.verify(prev.index.max(self.log.base().index));
         for batch in batches {
             let makes_room = batch.has(flag::OPEN) || batch.has(flag::SNAPSHOT);

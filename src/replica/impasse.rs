@@ -12,7 +12,7 @@ use crate::report::LogReport;
 #[derive(Clone, Debug)]
 struct Impasse {
     why: String,
-    /// Since when the reason is the same. Most are over in a moment, when the first repair is done.
+    /// When this reason first appeared. Most impasses end with the first repair.
     since: Nanos,
     reported: bool,
 }

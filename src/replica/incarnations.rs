@@ -16,7 +16,7 @@ use crate::core::{Replica, State};
 /// The most incarnations remembered; beyond that, those that are not members are forgotten first.
 const INCARNATIONS_MAX: usize = 64;
 
-/// What one incarnation is known to have had. It never has less later, unless its disk was restored from an old copy.
+/// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Known {
     boot: BootCount,
@@ -68,7 +68,7 @@ impl Replica {
         MemberId { id: self.options.me, incarnation: self.incarnation() }
     }
 
-    /// What this node presents to others.
+    /// The state that this node presents when it connects.
     pub fn standing(&self) -> Standing {
         let newest = self.options.newest;
         Standing { boot: self.boot(), promised: self.promise.durable_epoch(), last: self.log.last(), newest }
@@ -82,8 +82,8 @@ impl Replica {
     pub(super) fn known(&mut self, node: MemberId) -> &mut Known {
         let all = &self.incarnations.0;
         if all.len() >= INCARNATIONS_MAX && !all.contains_key(&node) {
-            // Forget strangers first: there may be many of their disks, and they do not count. What is remembered of members
-            // serves to detect a rollback, and the configurations that they showed are needed if this node's own is outdated.
+            // Forget non-members first, because there may be many and they do not count. Members' records are needed to detect a
+            // rollback, and their configurations are needed if this node's own is outdated.
             let stranger = all.keys().find(|&&other| !self.may_know(other));
             let other = || all.keys().find(|&&other| !self.config().names(other));
             match stranger.or_else(other).copied() {
@@ -167,7 +167,7 @@ impl Replica {
         known.held = known.held.max(decided);
     }
 
-    /// The current incarnation of a node: this node's own, or the last one heard from another node.
+    /// The current incarnation of a node: this node's own, or the one in another node's last message.
     pub(super) fn incarnation_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
         if id == self.options.me {
             return Some(self.incarnation());

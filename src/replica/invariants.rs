@@ -1,5 +1,5 @@
-//! Invariants of a replica after every step, whatever the input. Debug builds assert them, and the simulator
-//! and the exhaustive tests check them.
+//! Invariants that hold after every step of a replica, for any input. Debug builds assert them, and the simulator and the
+//! exhaustive tests check them.
 
 use quorate_base::Index;
 

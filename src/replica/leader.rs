@@ -297,7 +297,7 @@ impl Replica {
         for (place, (at, config)) in configs.iter().enumerate().skip(first) {
             let next = configs.get(place + 1).map(|next| next.0);
             if next.is_some_and(|next| next <= self.commit) {
-                continue; // What is committed need not be counted again by an older configuration.
+                continue; // An older configuration need not count committed batches again.
             }
             let before = &self.log.config_of(self.commit).1;
             let counts = if planted::is(Bug::CountWrongConfig) { before } else { config };

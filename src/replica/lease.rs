@@ -1,11 +1,11 @@
 //! The leader's lease: linearizable reads without a round of messages, for as long as no other node can become leader.
 //!
-//! Off by default, because it relies on clocks: not on the time that they show, only on no clock running a third
-//! faster than another. A follower that answers a probe binds itself: until its patience has passed since it heard the
-//! leader, it neither campaigns nor votes, even if it is told that the leader has gone. After a restart it does not
-//! know which leader it heard, so it waits as long. Its answers say for how long it is bound. A node with the lease
-//! switched off does not bind itself, so nodes may have different settings. When a majority has answered a probe, no
-//! other leader can be elected for three quarters of their shortest patience, counted from when the probe was *sent*.
+//! Off by default, because it relies on clock rates: no clock may run a third faster than another. A follower that answers a
+//! probe binds itself. For one election timeout after the leader's message it neither campaigns nor votes, even if it learns that
+//! the leader has gone. A restarted node does not know its last contact, so it waits equally long. Each response states how long
+//! its sender is bound. A node with the lease switched off does not bind itself, so nodes may have different settings. When a
+//! majority has answered a probe, no other leader can be elected for three quarters of their shortest election timeout, counted
+//! from when the probe was *sent*.
 //!
 //! Two dangers. A process may be paused between reading the clock and reading its sockets. So a read is answered only
 //! by a clock reading from after its arrival, and a follower counts from a clock reading after the leader's message.
@@ -30,11 +30,11 @@ pub(super) struct Lease {
     over: bool,
 }
 
-/// When this node last heard a leader, for the lease.
+/// The time of this node's last contact with a leader, for the lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     at: Nanos,
-    /// Heard in the round that started at `at`; the clock of the next round will count instead.
+    /// The contact was in the round that started at `at`. The next round's clock reading will replace `at`.
     fresh: bool,
 }
 
@@ -43,7 +43,7 @@ impl LeaseContact {
         LeaseContact { at: now, fresh: true }
     }
 
-    /// After a start this node does not know which leader it heard before, so it counts as just heard.
+    /// A restarted node does not know its last contact with a leader, so it assumes contact just now.
     pub fn at_start(now: Nanos) -> LeaseContact {
         match planted::is(Bug::LeaseForgottenByRestart) {
             false => LeaseContact::new(now),
@@ -63,7 +63,7 @@ impl Replica {
         if self.is_bindable() { self.options.timing.patience.as_millis() as u32 } else { 0 }
     }
 
-    /// Starts a new round: a message of an earlier round was certainly heard before `now`.
+    /// Starts a new round. A message of an earlier round has certainly arrived before `now`.
     pub(super) fn settle_lease_contact(&mut self, now: Nanos) {
         if self.options.timing.lease && self.lease_contact.fresh && now > self.lease_contact.at {
             self.lease_contact = LeaseContact { at: now, fresh: false };
@@ -132,7 +132,7 @@ impl Replica {
         }
     }
 
-    /// The next round determines when the leader was heard.
+    /// Requests another round if the last contact with the leader still needs its timestamp.
     pub(super) fn lease_contact_deadline(&self) -> Nanos {
         let settle = self.options.timing.lease && self.lease_contact.fresh;
         if settle { self.lease_contact.at.plus(Nanos(1)) } else { Nanos::MAX }

@@ -259,7 +259,7 @@ impl Log {
         self.first_unknown().is_some_and(|index| self.torn.contains(&index))
     }
 
-    /// What this log has of a batch that another node has lost.
+    /// Reports on this log's copy of a batch that another node has lost.
     pub fn copied(&self, index: Index) -> SlotReport {
         match index {
             _ if index > self.last() => SlotReport::Absent,
@@ -339,7 +339,7 @@ impl Log {
 
     /// The last entry that this node claims in elections. An unknown slot counts as held.
     pub fn last_entry(&self, promised: Epoch) -> LastEntry {
-        // Epochs only grow along a log, so that of the last batch is the newest, whatever is lost below it.
+        // Epochs only grow along a log, so the last batch has the newest epoch even if earlier batches are lost.
         LastEntry { history: self.epoch(self.last()).unwrap_or(promised), last: self.last() }
     }
 

@@ -167,7 +167,7 @@ pub enum Msg {
         count: u32,
         commands: Arc<Vec<u8>>,
     },
-    /// Sessions and leases whose clients the sender's edge lanes have heard from.
+    /// Sessions and leases for which the sender's edge lanes have received keep-alives.
     Touches {
         ids: Vec<(u8, u64)>,
     },

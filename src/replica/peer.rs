@@ -1,4 +1,4 @@
-//! What this node knows of another member: its link, and, on the leader, its progress.
+//! This node's record of another member: its link and, on the leader, its progress.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};

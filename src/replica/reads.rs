@@ -65,8 +65,8 @@ impl Replica {
         state.reads.push_back(Read { from, id, probe: state.probe, index: commit, since: now });
     }
 
-    /// Whether reads need an answer from this peer. Besides this node, they need a majority, and no more voters than that are
-    /// asked: each question costs both sides work, and only the quickest answers count.
+    /// Whether reads need a response from this peer. The leader asks only enough voters for a majority, because each probe costs
+    /// both sides work and only the quickest responses count.
     pub(super) fn is_witness(&self, now: Nanos, peer: &Peer) -> bool {
         let State::Leader(state) = &self.state else { return false };
         if state.reads.front().is_some_and(|read| now.since(read.since) >= LATE) {

@@ -132,7 +132,7 @@ impl Replica {
         }
     }
 
-    /// When another leader was last heard from.
+    /// The time of the last message from another leader.
     pub fn last_contact(&self) -> Nanos {
         self.following.last_contact()
     }

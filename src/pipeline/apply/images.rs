@@ -14,7 +14,7 @@ use crate::snapshots::{Loading, Saving};
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     upto: Index,
-    /// Bytes applied since the last snapshot in it, and how many of them are worth another snapshot.
+    /// Bytes replayed since the last snapshot, and the amount that justifies another snapshot.
     bytes: u64,
     threshold: u64,
 }
@@ -65,7 +65,7 @@ impl Apply {
         }
     }
 
-    /// Loads a snapshot. The state stays as it is until then, and for good if it is newer: then only a slot of the log was lost.
+    /// Starts to load a snapshot. If the current state is newer, it is kept, because only a slot of the log was lost.
     pub(super) fn load(&mut self, base: Base, length: u64) {
         self.loading = Some(Loading::new(base, length));
         self.read_on();
@@ -129,7 +129,7 @@ impl Apply {
             self.jumped.push((lane, upto + 1));
         }
         self.notify_order(ApplyOut::Loaded { base, applied: base.index });
-        // Order keeps commands until it is told that they are applied, and the next batch may take long to come.
+        // Report now: order keeps commands until they are reported as applied, and the next batch may not come soon.
         let (own, size) = (std::mem::take(&mut self.own), self.machine.weigh());
         self.notify_order(ApplyOut::Applied { index: base.index, own, size });
     }

@@ -128,7 +128,7 @@ impl World {
         self.edge.0.send(reads);
     }
 
-    /// What the edge is told: outcomes by their sequences, answers by what they waited for and what they show.
+    /// Describes the messages to the edge: each outcome's sequence, and each answer's awaited write and result.
     fn told(&mut self) -> Vec<String> {
         let mut told = Vec::new();
         while let Some(parcel) = self.edge.1.take() {

@@ -28,7 +28,7 @@ use crate::edge::roster::Roster;
 /// Why input is kept although it may contain complete frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Held {
-    /// It does not: only the beginning of a frame is kept.
+    /// Nothing is held back. At most an incomplete frame is buffered.
     No,
     Permits,
     Session,
@@ -51,9 +51,9 @@ struct Connection {
     paused: bool,
     /// Bytes that the network has taken but not sent; 0: no send is in flight.
     sending: usize,
-    /// When that send was started; without one, when the kept beginning of a request last grew.
+    /// When that send started or, without a send, when the buffered partial request last grew.
     moved_at: Nanos,
-    /// What it contributes to `unsent`, and how much of that is the beginning of a request.
+    /// This connection's share of the lane's `unsent` total, and how much of that is a partial request.
     unsent: usize,
     kept: u32,
     /// Something waits for the send in flight: more output, input, or the end of the connection.
@@ -72,7 +72,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Bytes of an incomplete request. Input that the lane itself holds back does not count: the client cannot help it.
+    /// Bytes of an incomplete request. Input that the lane itself holds back is not the client's fault and does not count.
     fn beginning(&self) -> u32 {
         if self.held == Held::No { self.inbox.len() as u32 } else { 0 }
     }
@@ -95,7 +95,7 @@ pub(super) struct Connections {
     /// Connections that wait for a permit, the oldest first.
     parked: VecDeque<ConnId>,
     alarms: BinaryHeap<Reverse<(Nanos, ConnId)>>,
-    /// The next connection to be told that `serving` has changed.
+    /// The next connection to notify that `serving` has changed.
     telling: Option<usize>,
     /// The next connection to be checked for a stalled send.
     sweeping: Option<usize>,
@@ -299,7 +299,7 @@ impl Connections {
         Some(result)
     }
 
-    /// Returns true if something has waited for that.
+    /// Handles a completed send. Returns true if more work was waiting for it.
     pub(super) fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) -> bool {
         self.pending.give_back(buffer);
         let Some(connection) = find(&mut self.slots, conn) else { return false };

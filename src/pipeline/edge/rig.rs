@@ -17,7 +17,7 @@ use crate::lane::{Rx, Tx, lane};
 use crate::parcel::{Answers, Changes, EdgeIn, EdgeOut, Outcomes, Reads};
 use crate::reads_after::ReadsAfter;
 
-/// What the edge has requested from its network. Each slot is used once.
+/// Records the edge's network calls. Each slot is used once.
 #[derive(Debug, Default)]
 pub struct Wire {
     /// Sends that have not been answered with `Sent`.
@@ -57,10 +57,10 @@ pub struct Rig {
     pub edge: Edge,
     pub net: Wire,
     pub now: Nanos,
-    /// What the edge sends to order, and to apply.
+    /// The lanes from the edge to order and to apply.
     pub order: Rx<EdgeIn>,
     pub apply: Rx<Reads>,
-    /// What order and apply send to the edge.
+    /// The lanes from order and apply to the edge.
     pub from_order: Tx<EdgeOut>,
     pub from_apply: Tx<EdgeOut>,
     behind: ReadsAfter,
@@ -117,8 +117,7 @@ impl Rig {
         slots.into_iter().map(|slot| (slot, self.deliver(slot))).collect()
     }
 
-    /// Applies commands of one origin that are together in the log; `first` is the sequence of the first one. Returns what the
-    /// edge is told, in order.
+    /// Applies consecutive commands of one origin, starting at the sequence `first`. Returns the messages for the edge, in order.
     pub fn apply(
         &mut self,
         machine: &mut Machine,

@@ -17,7 +17,7 @@ impl Order {
         let me = self.replica.me();
         match self.replica.leader() {
             Some(leader) if leader == me => self.queue.admit(piece),
-            // The leader accepts only members, and takes the first sequence that it receives for the first that was sent.
+            // Forward only as a member: the leader ignores non-members, and assumes that no earlier sequence was dropped.
             Some(leader) if self.announced.is_member() => {
                 let epoch = self.replica.promised();
                 let Piece { origin, first, count, commands, .. } = piece;
@@ -35,7 +35,7 @@ impl Order {
     }
 
     pub(super) fn propose(&mut self, now: Nanos, wall_ms: u64) {
-        // Into a nearly full log goes only a snapshot's batch: the snapshot makes room.
+        // A nearly full log accepts only a snapshot's batch, because the snapshot frees space.
         while !self.queue.is_empty()
             && !self.space.is_log_full()
             && self.replica.may_propose()

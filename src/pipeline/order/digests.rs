@@ -10,7 +10,7 @@ const KEPT: usize = 64;
 #[derive(Debug, Default)]
 pub struct Digests(BTreeMap<Index, Vec<(NodeId, u128)>>);
 
-/// What a new digest shows.
+/// The result of comparing a new digest with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Fine,

@@ -55,7 +55,7 @@ pub struct OrderLimits {
     /// Log bytes between two snapshots, or six times the size of the last snapshot, if that is more: so snapshots add a fifth at
     /// most to what is written for the log.
     pub snapshot_bytes: u64,
-    /// The upper limit of both, so that the log does not get full.
+    /// The upper limit on the log between two snapshots, so that the log does not fill up.
     pub snapshot_most: u64,
     /// Batches that stay in the log below a snapshot, for members that lag.
     pub keep: u64,

@@ -13,7 +13,7 @@ type Touches = Vec<(u8, u64)>;
 #[derive(Debug)]
 struct Waiting {
     reads: Vec<Reads>,
-    /// Signs of life that came with them: see `ticket`.
+    /// Keep-alives that arrived with these reads: see `ticket`.
     touches: Touches,
     since: Nanos,
 }
@@ -51,12 +51,12 @@ impl WaitingReads {
         self.fresh.push(reads);
     }
 
-    /// Signs of life of this turn.
+    /// Adds keep-alives of this turn.
     pub fn touch(&mut self, touches: Touches) {
         self.touches.extend(touches);
     }
 
-    /// Groups the reads of this turn. Returns the signs of life if there are no reads behind them.
+    /// Groups the reads of this turn. Returns the keep-alives if no reads follow them.
     pub fn gather(&mut self, now: Nanos) -> Touches {
         let (reads, touches) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.touches));
         if reads.is_empty() {
@@ -77,9 +77,8 @@ impl WaitingReads {
         self.unasked.drain(..late).flat_map(|waiting| waiting.reads).collect()
     }
 
-    /// Creates a ticket for all reads that have none. The signs of life that came with them are sent to the leader before each of
-    /// their tickets: a client that sends a sign of life and then reads takes the answer as proof that the leader has received
-    /// it.
+    /// Creates a ticket for all reads that have none. Their keep-alives are sent to the leader before each ticket, because a
+    /// client that sends a keep-alive and then reads takes the response as proof that the leader has received the keep-alive.
     pub fn ticket(&mut self) -> (u64, Touches) {
         let since = self.unasked.front().map_or(Nanos(0), |waiting| waiting.since);
         let (mut reads, mut touches) = (Vec::new(), Touches::new());
@@ -143,7 +142,7 @@ mod tests {
         reads.iter().flat_map(|reads| reads.items.iter().map(|item| item.tag)).collect()
     }
 
-    /// A door matches answers to requests by their order, and a broken link had lost only the ticket that was asked over it.
+    /// Regression: a broken link lost one ticket but not later ones. Doors match responses to requests by their order.
     #[test]
     fn reads_are_answered_in_request_order_regardless_of_their_tickets() {
         let mut waiting = WaitingReads::new(BootCount(1));

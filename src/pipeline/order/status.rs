@@ -7,7 +7,7 @@ use quorate_replica::Progress;
 use super::Order;
 use crate::parcel::{Answer, Ask, Status};
 
-/// A disk that takes so long for a batch is worth a line in the log.
+/// A warning is logged if the disk takes this long for a batch.
 const SLOW_DISK: Nanos = Nanos(1_000_000_000);
 
 impl Order {

@@ -23,7 +23,7 @@ pub struct Inlet {
     pub partial: Vec<u8>,
     /// Its hello, and the nonce with which it must prove that it has the secret.
     pub asked: Option<(Hello, Nonce)>,
-    /// How far a question is that came before a hello.
+    /// The progress of a question that was sent before a hello.
     pub asker: Asker,
     /// Its question to the admin door.
     pub page: Option<Asked>,

@@ -56,7 +56,7 @@ impl Peers {
             }
         }
         // Links that were dialled before this node knew its own address are dialled again with the address, so that the other
-        // node can answer whatever members it knows.
+        // node can respond even if its configuration does not list this node.
         let named_here = self.address.is_some();
         let mut redialled = Vec::new();
         for (id, link) in self.links.iter_mut().filter(|(_, link)| named_here && !link.told) {

@@ -37,7 +37,7 @@ const CHALLENGE: usize = 72;
 const ANSWER: usize = 40;
 const SIGNATURE: usize = 64;
 
-/// What this node uses to prove its identity.
+/// This node's credentials.
 #[derive(Debug)]
 pub struct Proofs {
     /// `None`: links are encrypted, or do not leave this host.
@@ -127,7 +127,7 @@ impl Proofs {
 
 const FORGED: &str = "its signature does not match the key that it presents";
 
-/// What the signature in a hello covers.
+/// The bytes that a hello's signature covers.
 fn signed_bytes(hello: &Hello) -> Vec<u8> {
     [&hello.nonce.unwrap_or_default()[..], &hello.named()].concat()
 }

@@ -56,7 +56,7 @@ pub struct Asked {
     pub page: String,
 }
 
-/// How far a question is.
+/// The progress of a question.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Asker {
     #[default]

@@ -53,7 +53,7 @@ mod tests {
         assert_eq!((cluster, told.members().len()), (ClusterId(7), 3));
         assert!(
             told.members().iter().all(|member| member.incarnation == TAKEN),
-            "who hears it could pass for one"
+            "a real incarnation would allow impersonation"
         );
         assert!(questions::take_answer(b"HTTP/1.1 400").is_err());
     }

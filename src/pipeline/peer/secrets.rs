@@ -7,7 +7,7 @@ use ring::hmac;
 
 use super::proof::Nonce;
 
-/// Shorter ones can be guessed.
+/// The minimum length of a secret. Shorter ones could be guessed.
 const LEAST: usize = 16;
 
 /// Clones share the current secrets.

@@ -1,7 +1,7 @@
 //! Writes snapshot files: first the chunks in order, then the file is read back, then sealed.
 //!
-//! What is read back is hashed and compared with what was written: of a sealed file, the disk has returned every byte correctly
-//! once.
+//! The hash of the data read back is compared with that of the data written. So the disk has returned every byte of a sealed file
+//! correctly at least once.
 //!
 //! A snapshot is never written over another one for the same index, which may be the only copy of a state. The new one gets the
 //! other of two names, and the old one is removed once the new one is known to be good (`SnapshotKeep`).
@@ -173,7 +173,7 @@ impl Snapshots {
         self.writing.values().map(Writing::reserve).max().unwrap_or(0)
     }
 
-    /// The log has so much more room: log below the previous snapshot may be recycled after the next snapshot was begun.
+    /// Adds freed log space. The log below the previous snapshot may be recycled after the next snapshot has begun.
     pub fn on_recycled(&mut self, bytes: u64) {
         self.writing.values_mut().for_each(|file| file.left += bytes);
     }
@@ -305,7 +305,7 @@ impl Snapshots {
         ops.remove(Op::Snapshot(index, 0, Step::Leave(name)), name, disk);
     }
 
-    /// Does whatever can be done next for one file.
+    /// Starts the next possible operations for one file.
     fn step(&mut self, index: Index, ops: &mut Ops, disk: &mut impl Disk) {
         let (cluster, now) = (self.cluster, self.now);
         let Some(file) = self.writing.get_mut(&index) else { return };

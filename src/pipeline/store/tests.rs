@@ -282,8 +282,8 @@ fn a_watermark_follows_when_the_pipeline_runs_dry() {
     assert_eq!(found.report.watermark, Index(3));
 }
 
-/// A node that was told to stop once left its last batches above the watermark. When they were damaged afterwards, they were
-/// taken for a torn tail and cut.
+/// Regression: a clean shutdown left the last batches above the watermark. When they were damaged afterwards, they were mistaken
+/// for a torn tail and cut.
 #[test]
 fn a_store_that_closes_leaves_nothing_above_the_watermark() {
     let params = Params::tiny();

@@ -55,8 +55,8 @@ fn a_refused_port_starts_an_election_at_once_and_the_higher_claim_wins() {
     assert_eq!(world.now, now, "no time has passed");
 }
 
-/// Found by killing leaders: one follower in five learnt of it so late that it had already refused the other's
-/// question. The other then did not yield to its question either, and both waited for their patience to end.
+/// Regression: a follower often learned of the leader's death only after it had refused the other follower's pre-vote. The other
+/// follower then did not yield either, and both waited for their election timeout.
 #[test]
 fn followers_that_learn_of_the_death_one_after_the_other_elect_at_once_too() {
     for higher_first in [true, false] {
@@ -265,8 +265,8 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Seed 2057: a report of damage that arrived after the repair had begun made the slot unknown for good, and the
-/// leader was told for ever that everything after it had arrived.
+/// Seed 2057: a damage report that arrived after the repair had begun left the slot unknown, while the follower kept
+/// acknowledging all later batches as received.
 #[test]
 fn a_batch_lost_after_verification_is_requested_again() {
     let (mut node, batches) = damaged(&[], &[5]);

@@ -271,8 +271,8 @@ fn a_removal_that_breaks_the_quorum_is_refused() {
     assert!(remove(dead).is_ok());
 }
 
-/// A removed node learns of its removal, whether it was connected or comes back later. No other node believes that it was
-/// removed, whatever strangers say.
+/// A removed node learns of its removal, whether it was connected or comes back later. Messages from non-members never convince a
+/// member that it was removed.
 #[test]
 fn a_member_learns_of_its_removal() {
     for is_away in [false, true] {

@@ -140,7 +140,7 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
     let leader = world.leader();
     assert!(leader >= NodeId(4), "{leader}");
     assert_eq!(world.node(NodeId(3)).config(), &Membership::of_voters(3));
-    // Of the three voters the leader is lost now, so the one that was down is needed.
+    // The leader is now cut off, so a majority needs the voter that was down.
     world.cut = vec![NodeId(1), NodeId(2), leader];
     world.relink();
     world.run(5_000);

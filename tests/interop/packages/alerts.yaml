@@ -1,5 +1,5 @@
-# For `promtool test rules`: beside a cluster in which all is well, others in each of which something is not. What is expected is all
-# that fires, so each rule is silent for the rest.
+# For `promtool test rules`: one healthy cluster, and others with one problem each. The expectations list all alerts that
+# fire, so each rule must be silent for the other clusters.
 
 rule_files: [../../../examples/alerts.yaml]
 evaluation_interval: 15s

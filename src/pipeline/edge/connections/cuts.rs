@@ -6,15 +6,14 @@ use quorate_doors::Doors;
 
 use super::{Connections, find};
 
-/// A client of whose output nothing goes out for so long does not read; one that sends nothing for so long does not finish its
-/// request.
+/// A client counts as stalled if it reads no output, or sends no more of an incomplete request, for this long.
 const STALLED_AFTER: Nanos = Nanos(200_000_000);
 
 /// The most connections cut in one turn to make room: each has a session to clean up.
 const CUTS: usize = 8;
 
 impl Connections {
-    /// Describes the client for which this round has done most.
+    /// Describes the client that caused the most work in this round.
     pub(in crate::edge) fn doing(&self) -> String {
         let (_, bytes, conn) = self.longest;
         let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
@@ -25,7 +24,7 @@ impl Connections {
         format!("{whom} was given {} KiB at once", bytes >> 10)
     }
 
-    /// If too much waits in all, cuts clients that do not read, or do not finish their requests.
+    /// If the lane's buffers exceed their limit, disconnects clients that do not read or do not finish their requests.
     pub(super) fn make_room(&mut self, doors: &mut Doors, net: &mut impl Net) {
         for _ in 0..CUTS {
             let (total, most) = (self.unsent.total(), self.limits.out_all_bytes);
@@ -57,7 +56,7 @@ impl Connections {
         }
     }
 
-    /// Updates a connection's share of everything that waits: unsent output, and beginnings of requests.
+    /// Updates a connection's share of the buffered bytes: unsent output and incomplete requests.
     pub(super) fn update_unsent(&mut self, conn: ConnId) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.beginning() != connection.kept {
