@@ -10,7 +10,7 @@ use quorate_base::ports::{Datagrams, Ends, Listener};
 
 use crate::socket::{LocalAddr, RawAddr};
 
-/// The most datagrams that one call moves.
+/// The maximum number of datagrams that one call moves.
 const AT_ONCE: usize = 32;
 /// Longer datagrams are dropped: no protocol here has them.
 const LENGTH_MAX: usize = 4 << 10;

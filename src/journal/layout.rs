@@ -19,13 +19,13 @@ pub struct Params {
     pub segment_bytes: u64,
     /// Frames in a segment's header zone, including the two state frames.
     pub header_slots: u32,
-    /// The most batches in flight. Recovery never cuts more.
+    /// The maximum number of batches in flight. Recovery never cuts more.
     pub window_batches: u32,
-    /// The most bytes in flight; a single batch may be larger.
+    /// The maximum number of bytes in flight; a single batch may be larger.
     pub window_bytes: usize,
     /// Segment files of a new directory: the first is written to, the rest are spare.
     pub segments: u32,
-    /// The most segment files: the log's quota on the disk.
+    /// The maximum number of segment files: the log's quota on the disk.
     pub segments_max: u32,
     /// Extra files, made when `segments_max` are in use: for writes that arrive while a large snapshot is written. The planned
     /// sizes do not rely on them.
@@ -105,12 +105,12 @@ impl Params {
         self.segment_bytes * u64::from(self.segments_max.saturating_sub(self.kept + 1).max(1))
     }
 
-    /// The most segment files, including the extra ones.
+    /// The maximum number of segment files, including the extra ones.
     pub fn files_max(&self) -> u32 {
         self.segments_max + self.segments_more
     }
 
-    /// The most batches in a segment.
+    /// The maximum number of batches in a segment.
     pub fn slots(&self) -> u32 {
         self.header_slots - STATE_SLOTS
     }

@@ -30,7 +30,7 @@ pub struct TestDisk {
     pub asked: Vec<(u64, Ask)>,
     /// The bytes of the last removed snapshot, without its trailer: the next snapshot file starts with them.
     pub spare: Option<Vec<u8>>,
-    /// The most bytes that all files may take together.
+    /// The maximum number of bytes that all files may take together.
     pub capacity: Option<u64>,
     /// Writes through `Media` until the power fails, in the middle of the last one.
     pub writes_left: Option<u64>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_realms::tree::jute::Write as _;
 
-/// The time-out for one answer.
+/// The timeout for one answer.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Keeper {

@@ -44,7 +44,7 @@ fn write(stand: &mut Stand, client: u32, ops: Vec<Op>) {
     assert!(reply[wire::KIND] == 65, "refused: {}", String::from_utf8_lossy(&reply[wire::HEAD..]));
 }
 
-/// Writes keys into a folder, with values of so many bytes.
+/// Writes keys into a folder, with values of this many bytes.
 fn fill(stand: &mut Stand, client: u32, folder: &str, count: usize, bytes: usize, lease: u64) {
     let each = (800_000 / (bytes + 100)).max(1);
     for from in (0..count).step_by(each) {

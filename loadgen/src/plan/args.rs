@@ -96,7 +96,7 @@ pub struct Load {
     /// Threads, each with its share of the connections
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Processes, each with so many threads and its share of the connections
+    /// Processes, each with this many threads and its share of the connections
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub procs: usize,
     /// Operations per second over all connections, started on schedule (open loop); 0: closed loop

@@ -26,7 +26,7 @@ fn greeting(timeout_ms: i32) -> Vec<u8> {
     out
 }
 
-/// Opens so many sessions at these servers, in waves: the handshakes of a wave are answered together.
+/// Opens this many sessions at these servers, in waves: the handshakes of a wave are answered together.
 pub fn join(servers: &[SocketAddr], count: usize, timeout_ms: i32, wave: usize) -> io::Result<Vec<Client>> {
     let mut crowd: Vec<Client> = Vec::with_capacity(count);
     let (clock, mut next) = (Clock::start(), 0);

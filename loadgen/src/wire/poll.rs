@@ -1,4 +1,4 @@
-//! Waiting for sockets: epoll with nanosecond time-outs. epoll and not io_uring, because the load
+//! Waiting for sockets: epoll with nanosecond timeouts. epoll and not io_uring, because the load
 //! generator must run wherever a client runs.
 
 use std::io;
@@ -45,7 +45,7 @@ impl Poll {
         Ok(epoll::modify(&self.epoll, socket, data, epoll::EventFlags::RDHUP)?)
     }
 
-    /// Waits at most `timeout_ns` (for ever when `None`) and appends the sockets that are ready.
+    /// Waits at most `timeout_ns` (forever when `None`) and appends the sockets that are ready.
     pub fn wait(&mut self, timeout_ns: Option<u64>, ready: &mut Vec<Ready>) -> io::Result<()> {
         let timeout = timeout_ns
             .map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });

@@ -19,7 +19,7 @@ use super::{Done, Kernel, Kind, Request, tag, untag};
 use crate::setup::Setup;
 use crate::socket;
 
-/// The most connections accepted from one listener in a row.
+/// The maximum number of connections accepted from one listener in a row.
 const ACCEPTS: usize = 8;
 
 /// The requests under way on a socket, by the loop's slot.
@@ -125,7 +125,7 @@ impl Poll {
             epoll::modify(&self.epoll, fd, data, wanted)
         };
         if let Err(why) = told {
-            // Out of memory, or too many watches for this user. Requests that wait for an event would wait for ever.
+            // Out of memory, or too many watches for this user. Requests that wait for an event would wait forever.
             self.socket(slot).watched = EventFlags::empty();
             self.give_up(slot, -why.raw_os_error());
         }

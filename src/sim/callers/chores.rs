@@ -14,7 +14,7 @@ pub struct Chores<'a> {
     pub rng: &'a mut Rng,
     pub at: usize,
     pub known: &'a [Known],
-    /// The most znodes that one request creates.
+    /// The maximum number of znodes that one request creates.
     pub bulk: u64,
     /// The probability of maximum-size data, and that size.
     pub huge: (f64, usize),

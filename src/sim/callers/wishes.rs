@@ -7,7 +7,7 @@ use quorate_realms::kv::ops::{Delete, Grant, History, Op, Put, Query, Range, Wri
 /// Workload parameters shared by all clients of a world.
 #[derive(Clone, Debug)]
 pub struct Taste {
-    /// The most puts in one request that fills a folder. 0 disables folders.
+    /// The maximum number of puts in one request that fills a folder. 0 disables folders.
     pub bulk: u64,
     /// The maximum size of a command in bytes.
     pub largest: usize,
@@ -15,7 +15,7 @@ pub struct Taste {
     pub huge: f64,
     /// Chance that writes belong to a session of exactly-once requests.
     pub exact: f64,
-    /// The most pending requests per client.
+    /// The maximum number of pending requests per client.
     pub depth: usize,
 }
 

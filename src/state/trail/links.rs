@@ -12,7 +12,7 @@ use crate::table::fetch;
 
 /// Entries in a chunk. A list of chunks can grow without copying their content.
 const CHUNK: usize = 4096;
-/// The most entries that wait to be linked.
+/// The maximum number of entries that wait to be linked.
 pub(super) const LATE: u64 = 256;
 /// Bits of a jump's distance: 134 million entries. Longer jumps are not stored.
 const FAR: u32 = 27;

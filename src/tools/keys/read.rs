@@ -37,7 +37,7 @@ pub struct Ls {
     /// Also print each key's value, after a tab.
     #[arg(long)]
     values: bool,
-    /// The most keys to print.
+    /// The maximum number of keys to print.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "KEYS")]
     limit: u32,
     /// List the keys at this revision.
