@@ -56,7 +56,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     let refused = reload::watch(files).map_err(StartError::Thread)?;
     let dir = Arc::new(Dir::open(&config.data)?);
     let listeners = start::listen(&mut config)?;
-    // With separate `Files`, which close at once: opening the log waits for all files that are open for writing.
+    // Use a temporary `Files`, because opening the log waits until no file is open for writing.
     let params = room::of_old(&config, &mut Files::new(dir.clone()))?.params();
     let mut media = Files::new(dir.clone());
     let opened = open(&config, &params, &mut media)?;
@@ -126,8 +126,8 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     for ((place, bell), share) in loops.iter().zip(&bells).zip(shares) {
         let counters = Arc::new(LoopCounters::default());
         pages.push(sources::of_loop(place.name.clone(), counters.clone()));
-        // Every edge has all listeners for clients, and the kernel wakes one edge per connection. The peer stage alone has that
-        // for peers.
+        // Every edge gets all client listeners, and the kernel wakes one edge per connection. Only the peer stage gets the peer
+        // listener.
         let wanted = |at: Listener| place.runs(if at == Listener::PEERS { Stage::Peer } else { Stage::Edge });
         let own = listeners.doors.iter().filter(|(at, _)| wanted(*at));
         let own = own.map(|(at, socket)| Ok((*at, socket.try_clone()?))).collect::<Result<_, _>>();
@@ -256,8 +256,8 @@ pub(super) fn founding(config: &Config, join: bool) -> (ClusterId, MemberId, Mem
     (cluster, me, Membership::new(members), BootCount(since.as_millis() as u64))
 }
 
-/// Formats the directory of a founding member of a new cluster, whose state is the snapshot in `from`. It has just been checked.
-/// Boot counts begin above `newest`, the highest that this state has seen.
+/// Formats the directory of a founding member of a new cluster. The initial state is the snapshot in `from`, which the caller has
+/// verified. Boot counts begin above `newest`, the highest boot count in that state.
 pub fn format_over(
     config: &Config,
     checked: &Checked,

@@ -1,7 +1,7 @@
 //! Connections between nodes whose other side has not identified itself yet.
 //!
-//! Their number and their time are limited. If all places are taken, a new connection replaces the one that has waited longest:
-//! members identify themselves within moments, so strangers cannot keep them out.
+//! These connections are limited in number and duration. At the limit, a new connection replaces the oldest one. Members identify
+//! themselves quickly, so strangers cannot lock them out.
 
 use std::collections::VecDeque;
 

@@ -29,14 +29,14 @@ enum Action {
         #[command(flatten)]
         nodes: Nodes,
     },
-    /// Make a learner that has caught up a voter.
+    /// Promote a learner to a voter. The learner must have caught up.
     Promote {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
         #[command(flatten)]
         nodes: Nodes,
     },
-    /// Remove a member. Stop its process before or after: it no longer belongs to the cluster.
+    /// Remove a member from the cluster. You can stop its process before or after the removal.
     Remove {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,

@@ -13,8 +13,7 @@ use super::{ports, within};
 
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 
-/// How long a node may take to start and catch up, also on a slow and busy machine. It only ends tests that would wait
-/// for ever.
+/// The timeout for a node to start and catch up. It is generous, because it only serves to end tests that hang.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The time-out for one answer of an admin door.
@@ -45,7 +44,7 @@ impl Cluster {
         Cluster::start_by(name, Path::new(QUORATE))
     }
 
-    /// With another build's binary, and the configuration that it writes.
+    /// Starts a cluster with another build's binary and the configuration that this binary writes.
     pub fn start_by(name: &str, program: &Path) -> Cluster {
         Cluster::of(name, || Command::new(program), 3, None).expect("that takes no mounts")
     }
@@ -59,7 +58,7 @@ impl Cluster {
         Cluster::of(name, program, 3, None).expect("that takes no mounts")
     }
 
-    /// Each node has a file system of its own, of so many megabytes. `None`: this user or machine cannot make any.
+    /// Gives each node its own file system of this size. Returns `None` if this user or machine cannot mount one.
     pub fn on_small_disks(name: &str, nodes: u8, megabytes: u64) -> Option<Cluster> {
         Cluster::of(name, || Command::new(QUORATE), nodes, Some(megabytes))
     }
@@ -157,7 +156,7 @@ impl Cluster {
         self.restart_as(id, None);
     }
 
-    /// With another build's binary.
+    /// Restarts a node, with another build's binary if `program` is given.
     pub fn restart_as(&self, id: u64, program: Option<&Path>) {
         let mut said = String::new();
         let started = within(PATIENCE, || {
@@ -201,7 +200,7 @@ impl Cluster {
     }
 }
 
-/// Waits until all nodes hold and have applied the same. No client may write meanwhile.
+/// Waits until all nodes have committed and applied the same log. No client may write meanwhile.
 pub fn await_agreement(nodes: &[Node]) {
     let mut seen = Vec::new();
     let agreed = within(PATIENCE, || {
@@ -233,7 +232,7 @@ impl Node {
 }
 
 impl Drop for Cluster {
-    /// The nodes end with `dev`, however that ends.
+    /// Kills `quorate dev`, which also ends its nodes.
     fn drop(&mut self) {
         let text = std::fs::read_to_string(self.dir.join("cluster.json")).unwrap_or_default();
         let pids = if text.is_empty() { Vec::new() } else { self.nodes().iter().map(|n| n.pid).collect() };

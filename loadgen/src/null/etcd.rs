@@ -1,4 +1,4 @@
-//! etcd's answers, from a constant. Requests are told apart by their message: a put has a value.
+//! A null etcd server with constant responses. It recognizes a put by the value in its message.
 
 use super::Answer;
 use crate::wire::http2::{
@@ -88,7 +88,7 @@ impl Answer for Etcd {
 impl Etcd {
     fn answer(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.asked = true;
-        // A put with a long value comes in several frames, and this is the last: it does not begin with a key.
+        // `message` is the request's last frame. For a put that spans several frames, it does not begin with a key.
         let mut parts = fields(message.get(5..).unwrap_or_default());
         let is_range =
             matches!(parts.next(), Some((1, Value::Bytes(_)))) && !matches!(parts.next(), Some((2, _)));

@@ -564,7 +564,7 @@ impl Session {
                 (err, body, false)
             }
             Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => {
-                unreachable!("this request is still pending")
+                unreachable!("the request is pending")
             }
         };
         let zxid = match item.code {

@@ -1,7 +1,7 @@
 //! Traces of individual writes at all members, which show where slow writes have waited.
 //!
-//! One word selects the batches, between nodes and over HTTP: `slowest` (of the last hour), `last`, `minute-N` (counted from
-//! 1970) or `batches-N-M`.
+//! Requests over HTTP and between nodes select batches with one of these words: `slowest` (of the last hour), `last`, `minute-N`
+//! (counted from 1970) or `batches-N-M`.
 
 use quorate_base::{Index, Nanos};
 use quorate_observe::{Step, Trace, Wanted};
@@ -74,7 +74,7 @@ impl Backend {
         }
     }
 
-    /// The leaders' traces of batches, with those of the other members for each.
+    /// Returns the leader's trace of each selected batch, joined with the other members' traces of that batch.
     pub async fn traces(&self, word: &str) -> Result<Value, String> {
         let found = self.ask_traces(word).await?;
         let batches = led(found, word == "last");

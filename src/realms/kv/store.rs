@@ -43,8 +43,11 @@ const TURNS_PER_VISIT: usize = 8;
 pub const NOW: u64 = u64::MAX;
 
 pub struct Store {
-    /// `KEYS`: key: change u64, version (see `HEAD`). A version of 0 is a deletion that is not compacted yet.
-    /// `LEASES`: lease u64 BE: ttl_s u64. `ATTACHED`: lease u64 BE, key: nothing. `META`: see `super::Kv::settle`.
+    /// - `KEYS` maps a key to its change number (u64) and version (see `HEAD`). Version 0 is a deletion that is not compacted
+    ///   yet.
+    /// - `LEASES` maps a lease (u64 BE) to its TTL in seconds (u64).
+    /// - `ATTACHED` has keys that consist of a lease (u64 BE) and a key, with empty values.
+    /// - `META`: see `super::Kv::settle`.
     pub tables: [Table; TABLES],
     /// One entry for each `Change`, linked to the previous change of the same key.
     pub trail: Trail,

@@ -111,8 +111,8 @@ fn a_fetch_whose_last_part_comes_late_holds_appends_up() {
     assert!(!node.poll_effects().any(is_written));
 }
 
-/// Seed 48200508: this node's own snapshot was damaged, and it became leader while it loaded another node's. It discarded that
-/// file, and once the state was loaded its own one, too.
+/// Seed 48200508: a node with a damaged snapshot became leader while it loaded a peer's snapshot. It discarded the fetched file,
+/// and after loading the state it deleted its own snapshot too.
 #[test]
 fn a_leader_keeps_the_snapshot_that_its_state_comes_from() {
     let (mut node, batches) = damaged(&[], &[]);

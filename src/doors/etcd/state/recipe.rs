@@ -75,7 +75,7 @@ pub fn read_contenders(cx: &mut Cx<'_>, stream: u32, recipe: &Recipe, level: Lev
     });
 }
 
-/// A pending write of such a key.
+/// A pending write that creates the key of a lock or election call.
 #[derive(Debug)]
 pub struct Entry {
     pub conn: ConnId,

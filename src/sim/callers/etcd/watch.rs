@@ -131,7 +131,7 @@ impl Watch {
                 return Err(format!("30: revision {last} is split, {} is missing", short(missing)));
             }
             if shown < last {
-                return Err(format!("30: a change of revision {last} is told at revision {shown}"));
+                return Err(format!("30: a change of revision {last} was sent at revision {shown}"));
             }
             (self.next, self.whole) = (last + 1, self.at);
         }
