@@ -23,7 +23,7 @@ fn skipped() {
     println!("skipped: mounting a small disk takes root and a loop device");
 }
 
-/// A node on 200 MB once accepted writes for less than a minute: its log filled the disk before the first snapshot, a
+/// Regression: a node on 200 MB once accepted writes for less than a minute: its log filled the disk before the first snapshot, a
 /// half-created segment took the rest, no snapshot found room, and a restart did not help.
 #[test]
 fn the_log_recycles_its_space_on_a_small_disk() {
@@ -96,8 +96,8 @@ fn full_disks_refuse_new_data_and_nothing_else() {
     within(PATIENCE, || client.put(b"more", &[2; 100]).ok()).expect("writes return");
 }
 
-/// With a follower's disk at 50 writes a second, its clients once got 77 answers where others got 3,100, since the leader sent it
-/// only what its disk could take.
+/// Regression: with a follower's disk at 50 writes a second, its clients once got 77 answers where others got 3,100, since the
+/// leader sent it only what its disk could take.
 #[test]
 fn a_slow_follower_disk_does_not_slow_its_clients() {
     const SECONDS: u64 = 8;

@@ -57,7 +57,7 @@ impl Protocol {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadMode {
-    /// The asked server's own state, which may be stale.
+    /// The contacted server's own state, which may be stale.
     Local,
     /// Reflects every write acknowledged before the read began.
     Linearizable,

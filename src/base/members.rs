@@ -61,7 +61,7 @@ pub struct Membership {
     pub plan: Plan,
 }
 
-/// The most members of a configuration; elsewhere sets of nodes are bit masks.
+/// The maximum number of members of a configuration; elsewhere sets of nodes are bit masks.
 pub const MEMBERS_MAX: usize = 16;
 
 impl Membership {
@@ -278,7 +278,7 @@ impl Step {
     }
 }
 
-/// The most steps of a plan: a configuration must fit into the superblock.
+/// The maximum number of steps of a plan: a configuration must fit into the superblock.
 pub const STEPS_MAX: usize = 12;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -85,7 +85,7 @@ impl Datagrams {
 pub enum Ended {
     /// The other side closed, or its process died. A kernel sends a reset if the process dies with unread bytes.
     Closed,
-    /// The network failed: time-out, unreachable.
+    /// The network failed: timeout, unreachable.
     Broken,
     /// No process listens there, but the machine is up.
     Refused,

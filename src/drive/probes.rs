@@ -12,7 +12,7 @@ use quorate_doors::probe::{Event, Place, Probe, Reach, Step, Tls};
 use quorate_tls::{self as tls, Socket};
 use rustls::ClientConfig;
 
-/// The most probes that run at once; others wait.
+/// The maximum number of probes that run at once; others wait.
 const THREADS_MAX: usize = 128;
 const STACK: usize = 256 << 10;
 /// The limit on the output read from a program.

@@ -20,7 +20,7 @@ pub struct Whom<'a> {
     pub host: &'a str,
     pub tls: Option<&'a Arc<ClientConfig>>,
     pub secrets: Option<&'a Secrets>,
-    /// For pages only: the id of the asked member, and the key of this node's data directory.
+    /// For pages only: the id of the contacted member, and the key of this node's data directory.
     pub node: NodeId,
     pub key: Option<&'a DirKey>,
 }

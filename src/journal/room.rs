@@ -25,7 +25,7 @@ const STATE_MIN: u64 = 8 << 20;
 /// The sizes planned for a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// The most bytes that the directory may take.
+    /// The maximum number of bytes that the directory may take.
     pub bound: u64,
     pub segment_bytes: u64,
     pub segments_max: u32,

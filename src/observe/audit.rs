@@ -15,7 +15,7 @@ use crate::Throttle;
 /// The target of these lines, for filters on the log.
 pub const TARGET: &str = "audit";
 
-/// The most bytes of foreign text in one field of a line.
+/// The maximum number of bytes of foreign text in one field of a line.
 const TEXT_MAX: usize = 300;
 
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,7 @@ use quorate_base::Nanos;
 
 use crate::{Latency, Published};
 
-/// The most operations followed at a time; further ones are not measured.
+/// The maximum number of operations followed at a time; further ones are not measured.
 const OPEN_MAX: usize = 4096;
 
 #[derive(Default)]

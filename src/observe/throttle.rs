@@ -9,10 +9,10 @@ use quorate_base::Nanos;
 /// For this long after a line, similar events are only counted.
 const SPAN: Nanos = Nanos(60_000_000_000);
 
-/// The most sources that `event` distinguishes. Further sources share one line for each kind.
+/// The maximum number of sources that `event` distinguishes. Further sources share one line for each kind.
 const SOURCES_MAX: usize = 64;
 
-/// The most kinds and addresses that `line` distinguishes. All further ones share one line.
+/// The maximum number of kinds and addresses that `line` distinguishes. All further ones share one line.
 const LINES_MAX: usize = 256;
 
 /// A bounded table of recent log lines. `S` identifies the source of an event, such as an address.

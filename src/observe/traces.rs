@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
-/// The most batches followed at a time.
+/// The maximum number of batches followed at a time.
 const OPEN_MAX: usize = 256;
 /// How many followers' acknowledgements are recorded.
 const FOLLOWERS: usize = 6;

@@ -183,9 +183,9 @@ mod tests {
         }
     }
 
-    /// The receiver once emptied the lane and fell asleep between the sender's check and its push. The bell did not ring then,
-    /// nor later, since the lane was never empty again. On a busy machine, hand-overs between two loops took seconds, or never
-    /// happened.
+    /// Regression: the receiver once emptied the lane and fell asleep between the sender's check and its push. The bell did not
+    /// ring then, nor later, since the lane was never empty again. On a busy machine, hand-overs between two loops took seconds,
+    /// or never happened.
     #[test]
     fn no_parcel_comes_while_its_receiver_sleeps() {
         const COUNT: u32 = 300_000;

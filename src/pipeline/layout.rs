@@ -54,7 +54,7 @@ pub enum Pin {
     No,
 }
 
-/// The most edges. An origin holds the lane's number in one byte, and half of its values are for other uses.
+/// The maximum number of edges. An origin holds the lane's number in one byte, and half of its values are for other uses.
 pub const EDGES_MAX: usize = 64;
 
 /// From this number of cores on, `order` has a thread of its own.

@@ -45,7 +45,7 @@ pub struct Tuning {
     pub read_visits: usize,
     /// How often the leader looks for containers and TTL nodes of the tree realm that are due for removal.
     pub reap_every: Nanos,
-    /// The replicas compare digests of their states every so many batches.
+    /// The number of batches between two comparisons of the replicas' digests.
     pub digest_every: u64,
     pub seed: u64,
     /// The newest feature level that this build supports; simulations also set others.

@@ -88,12 +88,13 @@ const REDIAL_MAX: Nanos = Nanos(250_000_000);
 /// How long the called node may take to prove that it has the secret, and how long if the secret is optional.
 const PROOF_MAX: Nanos = Nanos(2_000_000_000);
 const PROOF_OPTIONAL: Nanos = Nanos(200_000_000);
-/// The most links to nodes that connect to this one but are no members, as far as this node knows.
+/// The maximum number of links to nodes that connect to this one but are no members, as far as this node knows.
 const GUESTS_MAX: usize = 4;
 
-/// The most callers whose newest call is remembered.
+/// The maximum number of callers whose newest call is remembered.
 const INCARNATIONS_MAX: usize = 64;
-/// The most bytes that wait for one peer: above it the link is cut, and the replica sends again what is still needed.
+/// The maximum number of bytes that wait for one peer: above it the link is cut, and the replica sends again what is still
+/// needed.
 const OUTBOX_MAX: usize = 32 << 20;
 
 #[derive(Debug)]

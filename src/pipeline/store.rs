@@ -29,13 +29,13 @@ use space::Space;
 
 use crate::lane::{self, Rx, Tx};
 
-/// The most answers that are held while order's lane is full; then no more input is taken.
+/// The maximum number of answers that are held while order's lane is full; then no more input is taken.
 const OUT_MAX: usize = 64;
 
-/// The most fetches in flight; further ones wait in the lane. Each may hold a megabyte, and apply has up to eight.
+/// The maximum number of fetches in flight; further ones wait in the lane. Each may hold a megabyte, and apply has up to eight.
 const FETCHES_MAX: usize = 16;
 
-/// The most repairs at a time.
+/// The maximum number of repairs at a time.
 const REPAIRS_MAX: usize = 64;
 
 /// When so many batches are in flight, further ones wait, and are then written together. On a disk that does fifty synced writes

@@ -176,7 +176,7 @@ impl Replica {
             self.follow(now, None);
         }
         if epoch <= self.promised() {
-            // The candidate is behind: unless it learns the newer epoch, it would ask for ever.
+            // The candidate is behind: unless it learns the newer epoch, it would ask forever.
             let msg = self.vote_response(false, None);
             return self.send(from, msg);
         }

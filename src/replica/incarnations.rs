@@ -13,7 +13,7 @@ use crate::Msg;
 use crate::admission::Shown;
 use crate::core::{Replica, State};
 
-/// The most incarnations remembered; beyond that, those that are not members are forgotten first.
+/// The maximum number of incarnations remembered; beyond that, those that are not members are forgotten first.
 const INCARNATIONS_MAX: usize = 64;
 
 /// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.

@@ -11,8 +11,8 @@ use crate::core::{Effect, Replica};
 
 /// Bytes of a snapshot file in a message.
 pub const PART: usize = 256 << 10;
-/// The most parts requested at a time, including those that this disk has not written yet. With a single one, only one part
-/// arrived per round trip.
+/// The maximum number of parts requested at a time, including those that this disk has not written yet. With a single one, only
+/// one part arrived per round trip.
 const PARTS: u64 = 16;
 
 /// A snapshot that is being fetched to this disk.

@@ -15,7 +15,7 @@ use crate::msg::{Append, LogPoint};
 use crate::peer::{Mode, Peer};
 use crate::reads::Read;
 
-/// The most bytes of batches in a message, unless a single batch is larger.
+/// The maximum number of bytes of batches in a message, unless a single batch is larger.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The state of a leader in its epoch.
@@ -366,7 +366,7 @@ impl Replica {
         if state.heir.is_some_and(|(_, until)| now >= until) {
             state.heir = None;
         }
-        // A disk that makes no progress for so long is as good as failed, and so is one that keeps falling behind: another
+        // A disk that makes no progress for this long is as good as failed, and so is one that keeps falling behind: another
         // node should lead.
         let lags = self.log.bytes(durable, last) > self.options.owed_bytes / 2;
         state.disk_behind_since = match state.disk_behind_since {

@@ -27,9 +27,9 @@ pub struct Options {
     /// The most batches in flight to a follower, in bytes and in number.
     pub window_bytes: usize,
     pub window_count: usize,
-    /// The most bytes of batches that wait in a node's memory for its disk.
+    /// The maximum number of bytes of batches that wait in a node's memory for its disk.
     pub owed_bytes: usize,
-    /// The most bytes of batches kept in memory for lagging followers.
+    /// The maximum number of bytes of batches kept in memory for lagging followers.
     pub cache_bytes: usize,
     pub seed: u64,
     /// The newest feature level that this build knows.

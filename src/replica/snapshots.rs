@@ -241,7 +241,7 @@ impl Replica {
             peer.lacks = 2;
         }
         // Offer a snapshot that a majority will have once this follower has it: only then may the follower's log be dropped. If
-        // the follower were not counted, two of three nodes that lost their copies would wait for each other for ever.
+        // the follower were not counted, two of three nodes that lost their copies would wait for each other forever.
         let upto = self.saved_by_majority(Some(from));
         let newest = self.snapshots.newest(|own| own.index <= upto);
         let newest = newest.filter(|newest| newest.index > above);

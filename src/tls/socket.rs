@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-/// Reads and writes like the socket below it, including its time-outs. After a time-out the next call continues where the last
+/// Reads and writes like the socket below it, including its timeouts. After a timeout the next call continues where the last
 /// one stopped.
 pub enum Socket {
     Plain(TcpStream),

@@ -16,10 +16,10 @@ use quorate_client::{Client, Config, Error, Kv, Range, Session};
 use super::cluster::{Node, await_agreement};
 use super::within;
 
-/// The time-out for one request. After it a writer uses another server.
+/// The timeout for one request. After it a writer uses another server.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The time-out for reading everything back.
+/// The timeout for reading everything back.
 const READS: Duration = Duration::from_secs(120);
 
 /// One writer's record of its writes.
@@ -56,7 +56,7 @@ impl Crowd {
         Crowd::paced(servers, writers, seed, Duration::ZERO)
     }
 
-    /// Each writer pauses for so long after each request.
+    /// Each writer pauses for this long after each request.
     pub fn paced(servers: Vec<String>, writers: usize, seed: u64, rest: Duration) -> Crowd {
         let shared = Arc::new(Shared {
             over: AtomicBool::new(false),

@@ -18,7 +18,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts an empty file system of so many megabytes at `at`. Returns `None` without the necessary privileges or kernel
+    /// Mounts an empty file system of this many megabytes at `at`. Returns `None` without the necessary privileges or kernel
     /// support.
     pub fn new(at: &Path, image: &Path, megabytes: u64) -> Option<SmallDisk> {
         std::fs::create_dir_all(at).unwrap();

@@ -17,7 +17,7 @@ use quorate_pipeline::lane::{Rx, Tx, lane};
 use quorate_pipeline::parcel::{ApplyIn, ApplyOut, EdgeIn, EdgeOut};
 use quorate_realms::Machine;
 
-/// The most bytes that the kernel delivers at a time.
+/// The maximum number of bytes that the kernel delivers at a time.
 const RECEIVED: usize = 8 << 10;
 
 pub struct Stand {

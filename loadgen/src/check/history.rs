@@ -15,7 +15,7 @@ pub enum Deed {
     Write,
     /// A read that must reflect every write acknowledged before it began.
     Read,
-    /// A read of the asked server's own state, which may be stale.
+    /// A read of the contacted server's own state, which may be stale.
     LocalRead,
 }
 

@@ -1,4 +1,4 @@
-//! The event loop of one thread: connections, slots, time-outs. It takes operations from a source, and reports to the
+//! The event loop of one thread: connections, slots, timeouts. It takes operations from a source, and reports to the
 //! book how they ended. Nothing here allocates per operation.
 
 mod link;

@@ -29,7 +29,7 @@ pub struct Lane {
     pub service: Histogram<u64>,
     /// Successes that ended within the window.
     pub ok: u64,
-    /// Failures, time-outs and operations without an answer, of those that began within the window.
+    /// Failures, timeouts and operations without an answer, of those that began within the window.
     pub errors: u64,
 }
 

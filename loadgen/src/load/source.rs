@@ -24,7 +24,7 @@ pub trait Source {
     fn next(&mut self, now: u64) -> Next;
 }
 
-/// The most keys that a scan reads.
+/// The maximum number of keys that a scan reads.
 const SCAN_MAX: u64 = 100;
 
 /// Draws operations: kind, key, stamp.

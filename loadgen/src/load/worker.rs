@@ -18,7 +18,7 @@ use crate::plan::keys::Picker;
 use crate::wire::{Driver, Kind, Op, Shape, Verdict};
 
 const CONNECT_PATIENCE: u64 = 5 * SECOND;
-/// An operation that was due but found no slot may still be sent for so long after the window.
+/// An operation that was due but found no slot may still be sent for this long after the window.
 const UNSENT_GRACE: u64 = SECOND;
 /// How often a key that could not be prepared is tried again.
 const PREPARE_TRIES: usize = 5;

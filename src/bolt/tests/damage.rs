@@ -13,7 +13,7 @@ fn read(file: &[u8]) -> Result<(), Error> {
     summed.and(checked).and(read).and(hashed).map(|_| ())
 }
 
-/// If the reader looped for ever, this test would hang.
+/// If the reader looped forever, this test would hang.
 #[test]
 fn random_damage_is_reported_or_harmless() {
     let files = [FRESH, ONCE, TWICE, NESTED].map(captured);

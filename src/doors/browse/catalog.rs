@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{ROWS, Wish, letters, page, value};
 
-/// The most instances that are counted for one service.
+/// The maximum number of instances that are counted for one service.
 const COUNTED: usize = 1_000;
 
 pub fn services(catalog: &State, Wish { at, after, .. }: &Wish) -> Value {

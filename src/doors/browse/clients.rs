@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::owners::{Lines, Owned, place_in_line, stand};
 use super::{Picture, ROWS, Top, Wish, letters};
 
-/// The most leases and keys, in total, that one page may scan.
+/// The maximum number of leases and keys, in total, that one page may scan.
 const VISITS: usize = 100_000;
 
 /// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions without any fill the rest of the page.

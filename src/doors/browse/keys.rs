@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{ROWS, Wish, kubernetes, letters, page, value};
 
-/// The most records that one page may scan, including deleted keys that are not compacted yet.
+/// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
 const VISITS: usize = 100_000;
 
 pub fn list(keys: &Picture, Wish { at, after, .. }: &Wish) -> Value {

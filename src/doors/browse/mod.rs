@@ -27,9 +27,9 @@ pub use top::Top;
 
 use super::Seen;
 
-/// The most rows on one page.
+/// The maximum number of rows on one page.
 const ROWS: usize = 200;
-/// The most bytes of a value that a page shows.
+/// The maximum number of bytes of a value that a page shows.
 const VALUE_MAX: usize = 64 << 10;
 
 /// Hands pictures of the state from the apply stage's thread to the admin thread.

@@ -8,10 +8,10 @@ use quorate_realms::tree::{Tree, paths};
 
 use super::top::Top;
 
-/// The most ephemeral znodes scanned in one turn. `MOST` limits the whole scan.
+/// The maximum number of ephemeral znodes scanned in one turn. `MOST` limits the whole scan.
 const SLICE: usize = 1_000;
 const MOST: usize = 200_000;
-/// The most lock queues that a scan records.
+/// The maximum number of lock queues that a scan records.
 const LINES: usize = 10_000;
 
 /// The queue of one lock: the number of contenders, the lowest sequence number, and its owner, who holds the lock.

@@ -41,8 +41,8 @@ use quorate_state::RealmId;
 pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Worker};
 pub use standing::{Pulse, Standing};
 
-/// The most pending list requests per connection. At this limit the door stops reading, because each list can cost a millisecond
-/// and produce a large response that the client may not read.
+/// The maximum number of pending list requests per connection. At this limit the door stops reading, because each list can cost a
+/// millisecond and produce a large response that the client may not read.
 pub const LISTS_MAX: usize = 4;
 
 /// How fresh a read must be.

@@ -125,7 +125,8 @@ const NONE: u32 = u32::MAX;
 /// The slot of writes and reads that belong to a door and not to a connection. The generation is the door's number.
 pub const NOBODY: u32 = u32::MAX;
 
-/// The most buffers kept for reuse. `POOLED_BYTES_MAX` limits their size, and fits one turn's responses to a busy connection.
+/// The maximum number of buffers kept for reuse. `POOLED_BYTES_MAX` limits their size, and fits one turn's responses to a busy
+/// connection.
 const POOL: usize = 256;
 /// The higher limit for small buffers. An event for thousands of watchers needs one buffer each.
 const POOL_SMALL: usize = 4096;

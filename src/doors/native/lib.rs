@@ -35,7 +35,7 @@ impl Numbered for Session {
 /// The time limit for a connection's `Hello` frame.
 const HANDSHAKE: Nanos = Nanos(5_000_000_000);
 
-/// The most watches and leases of closed connections that one turn removes.
+/// The maximum number of watches and leases of closed connections that one turn removes.
 const LEAVING: usize = 500;
 
 /// The state that the native sessions of one edge lane share.
@@ -44,7 +44,7 @@ pub struct Native {
     addresses: Arc<Addresses>,
     per_address_max: u32,
     sessions: Arc<Sessions>,
-    /// The most exactly-once sessions that one address may open at this node. 0 means no limit.
+    /// The maximum number of exactly-once sessions that one address may open at this node. 0 means no limit.
     sessions_max: u32,
     /// Sessions that are being opened, in the order of their commands.
     opening: VecDeque<Opening>,

@@ -27,9 +27,9 @@ keys! {
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The most connections from one address. 0 means no limit.
+    /// The maximum number of connections from one address. 0 means no limit.
     pub per_address_max: u32,
-    /// The most exactly-once sessions per address. 0 means no limit.
+    /// The maximum number of exactly-once sessions per address. 0 means no limit.
     pub sessions_max: u32,
 }
 

@@ -35,7 +35,7 @@ pub struct Session {
     lists: Vec<u64>,
 }
 
-/// The most leases that are tracked for one connection.
+/// The maximum number of leases that are tracked for one connection.
 const LEASES_MAX: usize = 10_000;
 
 /// Bit 62 of a token, above the request number. Bit 63 is `watch::OURS`.

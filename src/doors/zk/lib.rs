@@ -62,7 +62,7 @@ impl Numbered for Session {
     const DOOR: u32 = 1;
 }
 
-/// The most watched paths of closed connections that one turn removes.
+/// The maximum number of watched paths of closed connections that one turn removes.
 const LEAVING: usize = 500;
 
 /// The door's configuration, shared by all lanes of a node.
@@ -72,7 +72,7 @@ pub struct Config {
     pub timeout_ms: (i32, i32),
     /// The maximum size of a frame's body (`jute.maxbuffer`).
     pub frame_max: u32,
-    /// The most connections from one address. 0 means no limit.
+    /// The maximum number of connections from one address. 0 means no limit.
     pub per_address_max: u32,
     /// Four-letter words that are answered; the others are known but refused.
     pub words: Vec<String>,

@@ -563,9 +563,7 @@ impl Session {
                 let (err, body) = self.on_table(door, cx, item.code, &record);
                 (err, body, false)
             }
-            Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => {
-                unreachable!("the request is pending")
-            }
+            Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_) => unreachable!("the request is pending"),
         };
         let zxid = match item.code {
             op::AUTH | op::SASL => 0,

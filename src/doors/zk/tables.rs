@@ -12,7 +12,7 @@ use super::session::Session;
 use super::watches::{Kind, mode};
 use super::{Zk, wire};
 
-/// The most watches that one read restores.
+/// The maximum number of watches that one read restores.
 const PIECE: usize = 500;
 
 /// The cost of adding one watch, in the unit of `Cx::spend`.

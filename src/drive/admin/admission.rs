@@ -15,10 +15,10 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use tokio::time;
 
-/// The most connections that are sending a request or receiving a short answer.
+/// The maximum number of connections that are sending a request or receiving a short answer.
 const WAITING_MAX: usize = 128;
 
-/// The most long requests at once: changes of members, snapshots, lists.
+/// The maximum number of long requests at once: changes of members, snapshots, lists.
 const BUSY_MAX: usize = 64;
 
 /// The time limit for a connection to send a whole request, including the idle time before it.

@@ -16,7 +16,7 @@ use super::Backend;
 use super::answer::Reply;
 use crate::clock;
 
-/// The most rows that a page shows, and that a lane lists.
+/// The maximum number of rows that a page shows, and that a lane lists.
 const ROWS: usize = 200;
 /// The minimum and maximum interval over which request rates are measured.
 const SPAN: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use tokio::task::spawn_local;
 use super::server::Server;
 use crate::bell::Doorbell;
 
-/// The most questions at once. Each node with an open dashboard asks one per second.
+/// The maximum number of questions at once. Each node with an open dashboard asks one per second.
 const PLACES: usize = 32;
 
 pub struct Desk {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::Backend;
 use super::others::PATIENCE;
 
-/// The most batches in one answer.
+/// The maximum number of batches in one answer.
 const SHOWN: usize = 10;
 
 fn wanted(word: &str) -> Option<Wanted> {

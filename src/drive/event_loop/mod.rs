@@ -27,7 +27,7 @@ use crate::round::Round;
 use crate::setup::Setup;
 use crate::slow::Slow;
 
-/// The most turns in a row before the loop polls for events.
+/// The maximum number of turns in a row before the loop polls for events.
 const TURNS: usize = 8;
 
 /// After this many rounds in a row that brought only keep-alives, the loop lets these gather: thousands of idle clients then cost

@@ -202,7 +202,7 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
     assert_eq!(world.told(), wanted);
 }
 
-/// A member that had just started once answered reads from a part of its log.
+/// Regression: a member that had just started once answered reads from a part of its log.
 #[test]
 fn local_reads_wait_for_the_known_commit_index() {
     let mut world = World::new();
@@ -271,9 +271,9 @@ fn touches_of_sessions_that_are_not_applied_yet_wait() {
     assert_eq!(gone(&mut world), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
 }
 
-/// After all nodes restart, or a leader dies with the first write after a pause, the next leader has not applied all that was
-/// decided. It once counted from the time of its old state, and every session ended in the first second of its epoch. A node that
-/// had led before even continued with its own old clock.
+/// Regression: after all nodes restart, or a leader dies with the first write after a pause, the next leader has not applied all
+/// that was decided. It once counted from the time of its old state, and every session ended in the first second of its epoch. A
+/// node that had led before even continued with its own old clock.
 #[test]
 fn leadership_counts_from_the_opening_batch() {
     let mut world = World::new();
@@ -299,8 +299,8 @@ fn leadership_counts_from_the_opening_batch() {
     assert_eq!(due, 0, "no session was due to expire");
 }
 
-/// The clock is read every ten milliseconds. A sign of life once counted from the last reading, so its session ended up to ten
-/// milliseconds early.
+/// Regression: the clock is read every ten milliseconds. A sign of life once counted from the last reading, so its session ended
+/// up to ten milliseconds early.
 #[test]
 fn a_touch_counts_from_its_arrival() {
     let mut world = World::new();
@@ -314,8 +314,8 @@ fn a_touch_counts_from_its_arrival() {
     assert_eq!(ends, [(session, 15_009)]);
 }
 
-/// Order runs before apply in a round, so apply's next read of a snapshot once stayed in the lane until a heartbeat woke the
-/// loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
+/// Regression: order runs before apply in a round, so apply's next read of a snapshot once stayed in the lane until a heartbeat
+/// woke the loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
 #[test]
 fn output_for_order_requests_another_turn() {
     let mut world = World::new();

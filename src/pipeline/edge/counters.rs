@@ -45,7 +45,7 @@ counters!(
         sends: Total,
         /// Open connections.
         connections: Gauge,
-        /// The most connections that are accepted.
+        /// The maximum number of connections that are accepted.
         connections_max: Gauge,
         /// Connections that wait for a permit.
         parked_now: Gauge,
@@ -53,15 +53,15 @@ counters!(
         unsent_bytes: Gauge,
         /// Writes in progress.
         writes_pending: Gauge,
-        /// The most writes in progress.
+        /// The maximum number of writes in progress.
         writes_pending_max: Gauge,
         /// Bytes of the writes in progress.
         write_bytes_pending: Gauge,
-        /// The most bytes of writes in progress.
+        /// The maximum number of bytes of writes in progress.
         write_bytes_pending_max: Gauge,
         /// Reads in progress.
         reads_pending: Gauge,
-        /// The most reads in progress.
+        /// The maximum number of reads in progress.
         reads_pending_max: Gauge,
         /// Watches of native clients.
         native_watches: Gauge,

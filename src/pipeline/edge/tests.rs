@@ -370,7 +370,7 @@ fn too_many_connections_are_turned_away() {
     assert_eq!((w.net.closed.clone(), w.edge.counters().refused.read()), (vec![2], 1));
 }
 
-/// The door refuses a client while it accepts it. Such a connection once stayed open for ever, without being served.
+/// Regression: the door refuses a client while it accepts it. Such a connection once stayed open forever, without being served.
 #[test]
 fn a_connection_that_the_door_refuses_is_closed() {
     let mut w = World::new(Bounds::default(), Limits::default());
@@ -438,7 +438,7 @@ fn operators_see_the_most_expensive_clients() {
     assert!(Command::all(&intake.commands).any(|command| command.payload == b"payload"));
 }
 
-/// Sends one client answers of so many bytes, all in one parcel.
+/// Sends one client answers of this many bytes, all in one parcel.
 fn answer_at_once(w: &mut World, slot: u32, answers: usize, bytes: usize) {
     (0..answers as u64).for_each(|n| w.bytes(slot, &frame(Ask::ReadLocal, n, &get(b"k"))));
     w.turn();

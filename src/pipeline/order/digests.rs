@@ -16,7 +16,7 @@ pub enum Verdict {
     Fine,
     /// The replicas' states differ, and it is unknown which one is right.
     Differ,
-    /// This replica's state differs from that of so many others, which agree.
+    /// This replica's state differs from that of this many others, which agree.
     Alone(usize),
 }
 

@@ -10,7 +10,7 @@ use super::{FOR_APPLY, Order};
 use crate::lane::Tx;
 use crate::parcel::ApplyIn;
 
-/// The most log reads in flight for apply. Together they cover half of the read-ahead limit.
+/// The maximum number of log reads in flight for apply. Together they cover half of the read-ahead limit.
 const FETCHES: usize = 8;
 
 /// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a

@@ -49,8 +49,8 @@ use crate::volume::Volume;
 pub struct OrderLimits {
     /// A batch is closed at this size; one larger parcel alone may exceed it.
     pub batch_bytes: usize,
-    /// The most batches that are not decided yet. A lower limit makes batches larger, a higher one keeps them coming while the
-    /// disk is slow with one.
+    /// The maximum number of batches that are not decided yet. A lower limit makes batches larger, a higher one keeps them coming
+    /// while the disk is slow with one.
     pub in_flight: u64,
     /// Log bytes between two snapshots, or six times the size of the last snapshot, if that is more: so snapshots add a fifth at
     /// most to what is written for the log.

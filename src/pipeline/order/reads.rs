@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use crate::parcel::ReadItem;
 
-    /// A boot that had used a million tickets once ran into the numbers of the next boot.
+    /// Regression: a boot that had used a million tickets once ran into the numbers of the next boot.
     #[test]
     fn tickets_of_two_boots_are_far_apart() {
         let boot = BootCount(1_780_000_000_000); // The first boot count is a date.

@@ -19,7 +19,7 @@ counters!(
         bytes_out: Total,
         /// Bytes that wait for the slowest peer.
         outbox_bytes: Gauge,
-        /// The most bytes that may wait for one peer.
+        /// The maximum number of bytes that may wait for one peer.
         outbox_bytes_max: Gauge,
     }
 );

@@ -5,7 +5,7 @@
 //! question                       ─────────────▶
 //!                                ◀─────────────  doubt, with a nonce
 //! proof over the nonce           ─────────────▶
-//!                                ◀─────────────  answer: magic u64 | length u32 | so many bytes
+//!                                ◀─────────────  answer: magic u64 | length u32 | body
 //! ```
 //!
 //! If there is a secret, the proof shows that the asking node has it. That is enough to get the members. For a page, the node

@@ -109,8 +109,8 @@ fn says(epoch: u64) -> Vec<u8> {
     bytes
 }
 
-/// With too many callers, the stage once forgot the one with the lowest id, usually a member's, and took its earlier call for a
-/// new one.
+/// Regression: with too many callers, the stage once forgot the one with the lowest id, usually a member's, and took its earlier
+/// call for a new one.
 #[test]
 fn brief_callers_do_not_evict_a_connected_peer() {
     let (mut peers, _out, mut wires) = stage(1_000);
@@ -141,8 +141,8 @@ fn brief_callers_do_not_evict_a_connected_peer() {
     assert_eq!(wires.closed, [conn(2)], "it is the earlier call, and not taken for a new one");
 }
 
-/// Messages on an earlier connection were once passed on after those of a later one. A batch that a voter had held once, and
-/// replaced since, then counted as what it held when it gave its promise.
+/// Regression: messages on an earlier connection were once passed on after those of a later one. A batch that a voter had held
+/// once, and replaced since, then counted as what it held when it gave its promise.
 #[test]
 fn a_new_connection_replaces_earlier_ones() {
     let (mut peers, mut out, mut wires) = stage(64);
@@ -163,7 +163,7 @@ fn a_new_connection_replaces_earlier_ones() {
     assert_eq!(heard, [(member_id(3), Epoch(2)), (member_id(2), Epoch(3))]);
 }
 
-/// With a full lane, the stage once paused its existing connections, but read from new ones.
+/// Regression: with a full lane, the stage once paused its existing connections, but read from new ones.
 #[test]
 fn a_connection_that_comes_while_all_are_paused_is_paused_too() {
     let (mut peers, mut out, mut wires) = stage(1);
@@ -178,7 +178,8 @@ fn a_connection_that_comes_while_all_are_paused_is_paused_too() {
     assert_eq!(wires.paused[2..], [(conn(1), false), (conn(2), false)]);
 }
 
-/// A node with a new disk once accepted messages from its own old disk, as long as its log ended before its own joining.
+/// Regression: a node with a new disk once accepted messages from its own old disk, as long as its log ended before its own
+/// joining.
 #[test]
 fn a_peer_cannot_use_this_nodes_id() {
     let (mut peers, mut out, mut wires) = stage(64);
@@ -226,7 +227,7 @@ fn new_connections_evict_strangers_but_not_members() {
     assert_eq!(peers.inlets[&conn(1_000)].from, Some(member_id(3)), "there is room for a member at any time");
 }
 
-/// A second question, before the first answer was read, once ended the process.
+/// Regression: a second question, before the first answer was read, once ended the process.
 #[test]
 fn the_member_list_is_sent_once_and_requires_the_secret() {
     let (mut peers, _out, mut wires) = stage(64);
@@ -290,7 +291,7 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert!(take_answer(&wires.sent.remove(0).1).unwrap().is_some(), "a joining node may have no secret yet");
 }
 
-/// The stage once waited for an unanswered dial long after the network had recovered.
+/// Regression: the stage once waited for an unanswered dial long after the network had recovered.
 #[test]
 fn an_unanswered_dial_is_retried_in_parallel_and_any_answer_counts() {
     let ((mut tx, rx), (news, _out)) = (lane(8), lane(64));

@@ -22,7 +22,7 @@ const WRITES_MAX: usize = 4;
 /// Chunks of one file that wait for their writes.
 const CHUNKS_MAX: usize = 64;
 
-/// Files are read back in pieces of this size, and at so many bytes a second while the log has room: at full speed, reading
+/// Files are read back in pieces of this size, and at this many bytes a second while the log has room: at full speed, reading
 /// slowed down the log.
 const PIECE: usize = 256 << 10;
 const CHECK_RATE: u64 = 512 << 20;
@@ -35,7 +35,7 @@ pub enum Step {
     /// Removes a file for good.
     Leave(File),
     Create,
-    /// Writes a chunk of so many bytes.
+    /// Writes a chunk of this many bytes.
     Chunk(u32),
     /// Reads back a piece before the file is sealed.
     Check,

@@ -103,8 +103,8 @@ fn marks_restart_and_recycle() {
     assert_eq!((rig.marks.base, report.present, rig.store.log.last()), (base, 1, Index(91)));
 }
 
-/// Two followers commit without the leader's disk, and a snapshot covers batches that this disk still writes. Their segment was
-/// once recycled during the write.
+/// Regression: two followers commit without the leader's disk, and a snapshot covers batches that this disk still writes. Their
+/// segment was once recycled during the write.
 #[test]
 fn a_segment_that_is_still_written_to_is_not_recycled() {
     let params = Params { window_batches: 16, window_bytes: 1 << 20, ..Params::tiny() };
@@ -422,7 +422,7 @@ fn a_snapshot_is_read_back_at_a_pace() {
     assert_eq!(sealed(&rig), Some(true));
 }
 
-/// A node once stopped because there was no room for a snapshot (seed 267).
+/// Regression: a node once stopped because there was no room for a snapshot (seed 267).
 #[test]
 fn a_snapshot_that_finds_no_room_is_lost_and_the_log_goes_on() {
     let params = Params::tiny();
@@ -473,7 +473,8 @@ fn planted_bugs_of_the_store_are_found() {
     assert!(red);
 }
 
-/// Short epochs, each with a batch of its own, once used up the last segment before any of them had completed a snapshot.
+/// Regression: short epochs, each with a batch of its own, once used up the last segment before any of them had completed a
+/// snapshot.
 #[test]
 fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };

@@ -81,7 +81,7 @@ pub struct Kv {
     ended: write::Run,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     heard_of: Nanos,
-    /// The most detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
+    /// The maximum detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
     /// value before it replies. Until the first such query, commands produce no events.
     watched: Cell<Detail>,
     /// The current feature level.

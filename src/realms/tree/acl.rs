@@ -241,7 +241,7 @@ pub fn write_masked(list: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The most bytes of a path that `note` records.
+/// The maximum number of bytes of a path that `note` records.
 const NOTED_MAX: usize = 256;
 
 /// Appends the path to which access was denied to a reply, followed by its two-byte length and a zero byte. The door logs this

@@ -49,8 +49,8 @@ pub const LEVEL: u16 = 2;
 /// The size of the record that holds the realm's counters.
 const META: usize = 17;
 
-/// The most ephemeral znodes that pending session expiries may delete, which takes a few milliseconds. Ten thousand sessions with
-/// ten znodes each need a dozen such rounds. Twice this value delayed other clients by 70 ms.
+/// The maximum number of ephemeral znodes that pending session expiries may delete, which takes a few milliseconds. Ten thousand
+/// sessions with ten znodes each need a dozen such rounds. Twice this value delayed other clients by 70 ms.
 const ENDING_NODES: usize = 8192;
 
 /// Settings that must be equal on all replicas, and are therefore set through the log.
@@ -78,7 +78,7 @@ impl Settings {
     }
 }
 
-/// The most container and TTL znodes that one turn scans.
+/// The maximum number of container and TTL znodes that one turn scans.
 const REAPS: usize = 500;
 
 /// The kinds of commands that the server generates.

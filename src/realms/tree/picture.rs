@@ -15,7 +15,7 @@ use crate::{Flow, Mark};
 
 pub struct Picture {
     tree: Tree,
-    /// The most records that one turn visits.
+    /// The maximum number of records that one turn visits.
     visits: usize,
 }
 

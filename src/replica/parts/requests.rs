@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Index, Nanos, NodeId};
 
-/// The most requests for batches that are remembered.
+/// The maximum number of requests for batches that are remembered.
 const BATCH_REQUESTS_MAX: usize = 64;
 
 /// The reads that this follower has sent to its leader, oldest first. Each leaves the queue once: confirmed or failed.

@@ -183,7 +183,7 @@ impl Retention {
 
     /// The highest base that the log may move to while the slowest member has it up to `slowest`.
     pub fn limit(&self, slowest: Index) -> Index {
-        // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly for ever.
+        // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly forever.
         let for_fetch = self.being_fetched.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
         slowest.max(self.lag_floor).min(for_fetch)
     }

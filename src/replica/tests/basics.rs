@@ -130,7 +130,7 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(world.reads, [(leader, 3, None)]);
 }
 
-/// Found by reading: a question that was lost with a connection stayed at the head of the queue, and no later answer
+/// Regression: a question that was lost with a connection stayed at the head of the queue, and no later answer
 /// of the same leader was accepted.
 #[test]
 fn a_lost_read_does_not_hold_up_the_next_ones() {
@@ -145,7 +145,7 @@ fn a_lost_read_does_not_hold_up_the_next_ones() {
     world.settle();
     let commit = world.node(leader).commit();
     assert_eq!(world.reads, [(follower, 1, None), (follower, 2, Some(commit))]);
-    // The last read must not wait for ever either.
+    // The last read must not wait forever either.
     world.reads.clear();
     world.node(follower).read(now, 3);
     world.node(follower).poll_effects().for_each(drop);
@@ -153,7 +153,7 @@ fn a_lost_read_does_not_hold_up_the_next_ones() {
     assert_eq!(world.reads, [(follower, 3, None)]);
 }
 
-/// Found by reading: a read that arrived before a new leader had committed was forgotten when that leader was
+/// Regression: a read that arrived before a new leader had committed was forgotten when that leader was
 /// deposed.
 #[test]
 fn a_read_that_came_too_early_fails_with_its_leader() {
@@ -180,7 +180,7 @@ fn a_read_that_came_too_early_fails_with_its_leader() {
     assert_eq!(world.reads, [(new, 7, None)]);
 }
 
-/// Found by reading: the replica ignored a batch that was damaged on the disk but still in memory. The store waited
+/// Regression: the replica ignored a batch that was damaged on the disk but still in memory. The store waited
 /// for its repair, and acknowledged nothing more.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
@@ -249,7 +249,7 @@ fn a_learner_joins_and_becomes_a_voter() {
     assert!(world.node(follower).config().is_voter(sender));
 }
 
-/// Found by reading: the later of two repairs finished first, and everything up to it was acknowledged.
+/// Regression: the later of two repairs finished first, and everything up to it was acknowledged.
 #[test]
 fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged(&[], &[5, 7]);
@@ -286,7 +286,7 @@ fn a_batch_lost_after_verification_is_requested_again() {
     assert_eq!(received.next_back(), Some(Index(4)));
 }
 
-/// Found by reading: a slot of which nothing was left was cut and appended again. In between, this node denied a
+/// Regression: a slot of which nothing was left was cut and appended again. In between, this node denied a
 /// batch that it may have acknowledged.
 #[test]
 fn an_unreadable_end_is_replaced_by_the_leaders_and_never_cut() {

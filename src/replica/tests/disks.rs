@@ -5,7 +5,7 @@ use quorate_base::Membership;
 use super::*;
 
 /// Seed 137: a node with a full cache evicted a batch that it had read for a peer before the peer asked again. Three nodes
-/// with a damaged batch each waited for one another for ever.
+/// with a damaged batch each waited for one another forever.
 #[test]
 fn a_batch_that_a_peer_asks_for_goes_out_when_the_disk_has_read_it() {
     let (mut node, batches) = damaged(&[], &[]);
@@ -38,7 +38,7 @@ fn a_log_that_stays_full_asks_for_a_snapshot_in_its_place() {
     assert!(world.node(leader).is_snapshot_wanted(), "there is none above what the follower has");
 }
 
-/// Found by reading: a node whose snapshot turned out to be damaged during its election led without a state.
+/// Regression: a node whose snapshot turned out to be damaged during its election led without a state.
 #[test]
 fn a_candidate_that_loses_its_state_does_not_lead() {
     let mut world = Cluster::new(3);
@@ -59,7 +59,7 @@ fn a_candidate_that_loses_its_state_does_not_lead() {
     assert!(!world.node(candidate).is_leader());
 }
 
-/// Found by reading: the last part of a snapshot arrived after this node had begun to ask for votes, and the grant after
+/// Regression: the last part of a snapshot arrived after this node had begun to ask for votes, and the grant after
 /// that: it campaigned with a log that was about to be replaced.
 #[test]
 fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
@@ -79,7 +79,7 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
 }
 
 /// Seed 141: the message that a snapshot had been installed was lost with a connection. Later messages acknowledged less
-/// than the snapshot, so the leader waited for ever.
+/// than the snapshot, so the leader waited forever.
 #[test]
 fn batches_in_a_fetched_snapshot_count_as_received() {
     let (mut node, batches) = damaged(&[], &[]);
@@ -119,7 +119,7 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     assert!(fetched(&mut node, rested));
 }
 
-/// Found by reading: when too many disks were known, that of the lowest node id was forgotten, even if it was a member. An
+/// Regression: when too many disks were known, that of the lowest node id was forgotten, even if it was a member. An
 /// old copy of it would then have been accepted.
 #[test]
 fn non_members_do_not_displace_a_member() {
@@ -141,7 +141,7 @@ fn non_members_do_not_displace_a_member() {
     assert!(node.on_hello(member, standing(80)).is_err(), "an old copy of its disk was put back");
 }
 
-/// Found by reading: a disk restored from an old copy voted again in an epoch that had a leader. For the second leader, this
+/// Regression: a disk restored from an old copy voted again in an epoch that had a leader. For the second leader, this
 /// node cut batches that it had acknowledged to the first.
 #[test]
 fn a_node_halts_on_two_leaders_of_one_epoch() {
@@ -173,7 +173,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     assert!(halts(node.poll_effects().collect()).unwrap().contains("another node and node 3"));
 }
 
-/// Found by reading: a leader that stopped because of its disk announced it. Therefore the others ignored its refused port,
+/// Regression: a leader that stopped because of its disk announced it. Therefore the others ignored its refused port,
 /// and waited as long as for a silent leader.
 #[test]
 fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {

@@ -13,7 +13,7 @@ fn wants(node: &mut Replica) -> Vec<u64> {
     node.poll_effects().filter_map(wanted).collect()
 }
 
-/// A single part per round trip gave 25 MB/s at 10 ms: if the log grew faster, the fetch started again for ever.
+/// A single part per round trip gave 25 MB/s at 10 ms: if the log grew faster, the fetch started again forever.
 #[test]
 fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, batches) = damaged(&[], &[]);

@@ -37,7 +37,7 @@ fn batches_read_for_a_laggard_survive_a_full_cache() {
 }
 
 /// Seed 4296: the message that the follower wanted the snapshot was lost with its connection, while the leader's own
-/// connection stayed up, and the leader waited for ever.
+/// connection stayed up, and the leader waited forever.
 #[test]
 fn a_follower_that_ignores_an_offer_is_probed_again() {
     let (mut world, leader, away, other) = one_was_away();
@@ -56,7 +56,7 @@ fn a_follower_that_ignores_an_offer_is_probed_again() {
     assert_eq!(world.node(away).last(), Index(41));
 }
 
-/// Found by reading: a follower that asked for a snapshot got no time to begin the fetch. After a long silence, its next
+/// Regression: a follower that asked for a snapshot got no time to begin the fetch. After a long silence, its next
 /// answer to a heartbeat made the leader believe that the offer was lost.
 #[test]
 fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {

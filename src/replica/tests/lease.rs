@@ -104,7 +104,7 @@ fn a_restarted_node_waits_before_it_votes() {
     assert_eq!(world.node(one).promised(), epoch);
 }
 
-/// Found by reading: a candidate was refused only if its epoch was new to this node. If another node had already
+/// Regression: a candidate was refused only if its epoch was new to this node. If another node had already
 /// announced the epoch, the candidate got the vote, and led while the previous leader still answered reads by its
 /// lease.
 #[test]

@@ -107,7 +107,7 @@ fn a_full_log_eventually_accepts_uncommitted_batches() {
     assert!(world.node(leader).commit() >= index, "both had to take it, or it could not commit");
 }
 
-/// Found by reading: a node waited for ever for a slot that it had lost below a snapshot up to which all others had
+/// Regression: a node waited forever for a slot that it had lost below a snapshot up to which all others had
 /// recycled their logs.
 #[test]
 fn a_slot_lost_below_the_own_snapshot_is_not_waited_for() {
@@ -162,7 +162,7 @@ fn with_losses(world: &Cluster, id: u8, base: usize, slots: &[SlotState]) -> Rep
 }
 
 /// Seed 5100002789 of the worlds with sessions: two nodes had lost the snapshots under their logs and could not lead; the
-/// third had its state and a shorter log. Together they had everything, but they held elections for ever.
+/// third had its state and a shorter log. Together they had everything, but they held elections forever.
 #[test]
 fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let here = SlotState::Present;
@@ -180,7 +180,7 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     assert!(index > Index(8) && world.nodes.iter().all(|node| node.commit() >= index));
 }
 
-/// Found by reading: a node that could not lead refused the one that could, because its log was as good and its id higher.
+/// Regression: a node that could not lead refused the one that could, because its log was as good and its id higher.
 #[test]
 fn a_node_that_cannot_lead_yields() {
     let here = SlotState::Present;
@@ -192,7 +192,7 @@ fn a_node_that_cannot_lead_yields() {
     assert_eq!(world.leader(), NodeId(1));
 }
 
-/// Found by reading: if a disk took longer for a promise than its node's patience, the promise was never completed.
+/// Regression: if a disk took longer for a promise than its node's patience, the promise was never completed.
 #[test]
 fn slow_disks_elect_a_leader() {
     for ms in [1_000, 3_000, 9_000] {
@@ -252,7 +252,7 @@ fn a_minority_does_not_report_an_impasse() {
     assert!(world.logged.is_empty(), "{:?}", world.logged);
 }
 
-/// Found by reading: a node that had lost the snapshot under its log asked for any snapshot. It was offered one below the
+/// Regression: a node that had lost the snapshot under its log asked for any snapshot. It was offered one below the
 /// start of its log, could not use it, and no newer one was made.
 #[test]
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {

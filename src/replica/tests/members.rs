@@ -42,7 +42,7 @@ fn grants(sent: &[Msg]) -> bool {
         .any(|msg| matches!(msg, Msg::Voted { granted: true, .. } | Msg::PreVoted { granted: true, .. }))
 }
 
-/// The bug: a wiped node followed the leader and replayed the entry that had made its former disk a learner. It took that
+/// Regression: a wiped node followed the leader and replayed the entry that had made its former disk a learner. It took that
 /// as permission to vote, in an epoch in which its former disk had already voted.
 #[test]
 fn a_wiped_voter_gives_no_vote_until_the_log_names_its_new_disk() {
@@ -344,7 +344,7 @@ fn a_change_of_voters_is_decided_by_both_majorities() {
     assert!(world.node(leader).commit() >= at);
 }
 
-/// Found by reading: if the others had committed a change before this disk had it, the superblock never recorded it, and
+/// Regression: if the others had committed a change before this disk had it, the superblock never recorded it, and
 /// after a restart a majority of the earlier members was needed to prove it.
 #[test]
 fn a_change_that_was_decided_without_this_disk_is_marked_when_the_disk_has_it() {

@@ -45,7 +45,7 @@ const TORN: Option<SlotState> = Some(SlotState::Unknown { torn: true });
 const SPOILT: Option<SlotState> = Some(SlotState::Unknown { torn: false });
 const WHOLE: Option<SlotState> = Some(SlotState::Present);
 
-/// Found by reading: if two of three copies of a slot were torn, the third node could not prove anything, and the cluster
+/// Regression: if two of three copies of a slot were torn, the third node could not prove anything, and the cluster
 /// stayed down.
 #[test]
 fn a_slot_that_power_loss_tore_everywhere_is_cut_without_an_operator() {
@@ -157,7 +157,7 @@ fn voted(epoch: Epoch, last: u64, report: LogReport) -> Msg {
     Msg::Voted { epoch, granted: false, report: LogReport { last_entry, ..report } }
 }
 
-/// Found by reading: the voters' answers about one lost slot were counted for an earlier one that was lost meanwhile. Two
+/// Regression: the voters' answers about one lost slot were counted for an earlier one that was lost meanwhile. Two
 /// voters that lacked batch 8 counted as lacking batch 6, which they had, and with a third it was cut.
 #[test]
 fn reports_on_a_slot_do_not_cover_earlier_slots() {

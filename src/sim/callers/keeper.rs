@@ -20,7 +20,7 @@ use crate::zk_session::{Frame, Session};
 /// The credentials that some clients use, and the resulting digest id.
 const SECRET: &[u8] = b"user:password";
 const ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
-/// The most znodes that a client remembers.
+/// The maximum number of znodes that a client remembers.
 const KNOWN_MAX: usize = 300;
 
 /// A pending request. `floor` is a zxid seen before it was sent, below which the response must not fall.

@@ -10,12 +10,12 @@ use super::Way;
 use super::page::{self, PAGE_LOW, PAGE_MAX, Page, Put, View};
 use super::tray::Tray;
 
-/// The most children of a node. The first write after a freeze copies the node, and increments the reference counts of
-/// its children.
+/// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
+/// of its children.
 pub(super) const FANOUT: usize = 128;
 /// Incrementing this many reference counts takes as long as copying a page.
 const COUNTS_PER_PAGE: usize = 16;
-/// The most children of a merged node, so that it does not soon split again.
+/// The maximum number of children of a merged node, so that it does not soon split again.
 const MERGED: usize = FANOUT * 3 / 4;
 const LOW: usize = FANOUT / 4;
 /// Heads in a cache line.

@@ -35,10 +35,10 @@ use tray::Tray;
 
 /// The longest key, in bytes. Realms refuse longer ones before they get here.
 pub const KEY_MAX: usize = 32 * 1024;
-/// The most levels of the tree: with 32 children per node, that is more records than memory can hold.
+/// The maximum number of levels of the tree: with 32 children per node, that is more records than memory can hold.
 const DEPTH: usize = 12;
 
-/// The most keys for `Table::foresee`: with more, prefetched data would be evicted before it is used.
+/// The maximum number of keys for `Table::foresee`: with more, prefetched data would be evicted before it is used.
 pub const KEYS_AHEAD: usize = 8;
 
 pub struct Table {

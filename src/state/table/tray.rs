@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::page::{Page, RIM, STEP};
 
-/// The most free pages kept of each size.
+/// The maximum number of free pages kept of each size.
 const SPARES: usize = 4;
 /// The number of sizes: from one step to eight.
 const SIZES: usize = 8;

@@ -34,7 +34,7 @@ pub struct Settings {
     /// The expected number of servers.
     pub servers: i64,
     pub log: String,
-    /// The most connections from one address; -1: the default.
+    /// The maximum number of connections from one address; -1: the default.
     pub per_address: i64,
     pub scripts: bool,
     pub has_acl: bool,

@@ -51,7 +51,7 @@ pub struct Settings {
     pub origins: Vec<String>,
     pub hosts: Vec<String>,
     pub progress: Option<Nanos>,
-    /// The most space that keys may take; 0: no limit.
+    /// The maximum space that keys may take; 0: no limit.
     pub quota: u64,
     /// The history to keep: a number of revisions or of hours, or a duration; `0`: all.
     pub retention: String,

@@ -17,7 +17,7 @@ const LONG_KEY: usize = 420;
 /// ZooKeeper's `addWatch`, and its mode for everything below a path.
 const ADD_WATCH: i32 = 106;
 const RECURSIVE: i32 = 1;
-/// At most so many bytes of a malformed frame are changed.
+/// At most this many bytes of a malformed frame are changed.
 const CHANGES_MAX: u64 = 8;
 
 #[derive(Clone)]

@@ -39,7 +39,7 @@ enum Kind {
 /// Requests that only Consul has: services, with checks that must be renewed.
 #[derive(Clone, Copy, Debug)]
 pub enum Own<'a> {
-    /// Adds an instance of a service to the catalog, on a node, with so many passing checks.
+    /// Adds an instance of a service to the catalog, on a node, with this many passing checks.
     Join {
         node: &'a str,
         service: &'a str,
@@ -48,7 +48,7 @@ pub enum Own<'a> {
     },
     /// Removes a node from the catalog, with all its services.
     Leave(&'a str),
-    /// Registers an instance of a service at the asked agent. It passes for so many seconds after each report.
+    /// Registers an instance of a service at the contacted agent. It passes for this many seconds after each report.
     Register {
         service: &'a str,
         id: &'a str,
@@ -62,7 +62,7 @@ pub enum Own<'a> {
     },
     /// Watches the health of a service.
     Health(&'a str),
-    /// Counts the passing instances, as the asked server knows them.
+    /// Counts the passing instances, as the contacted server knows them.
     Passing(&'a str),
     /// Like `Ask::Open`, with a TTL in seconds.
     Session(u64),
@@ -196,7 +196,7 @@ impl Talk for Consul {
                 Kind::Look { path, .. } | Kind::Wait { path, .. } if code != 0 => {
                     return Err(Malformed(format!("status {status} to a query of {path}")));
                 }
-                // A blocking query for a missing key could wait for ever, and block all later requests.
+                // A blocking query for a missing key could wait forever, and block all later requests.
                 Kind::Look { path, once: true } if status == 404 && !path.contains('?') => done(UNWATCHED),
                 Kind::Look { path, once } => {
                     self.wait(tag, path, once, index(), out);

@@ -45,13 +45,13 @@ pub enum Ask<'a> {
         key: &'a str,
         once: bool,
     },
-    /// `revision` 0: the newest. `stale`: the asked server's own state.
+    /// `revision` 0: the newest. `stale`: the contacted server's own state.
     Get {
         key: &'a str,
         revision: u64,
         stale: bool,
     },
-    /// Lists what lies below this key: names (zk, Consul) or at most so many records.
+    /// Lists what lies below this key: names (zk, Consul) or at most this many records.
     List {
         below: &'a str,
         limit: u32,
@@ -82,7 +82,7 @@ pub enum Part<'a> {
     Get(&'a str),
     Make(&'a str),
     Put(&'a str),
-    /// At most so many records from this key on. etcd and native.
+    /// At most this many records from this key on. etcd and native.
     Page(&'a str, u32),
 }
 

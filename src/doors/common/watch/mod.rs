@@ -26,11 +26,11 @@ use crate::{Crowd, Cx, Level};
 /// Watches are suspended while their connection has more unsent bytes than this.
 pub const UNREAD_MAX: usize = 128 << 10;
 
-/// The most watches per lane. `WATCHES_EACH` is the limit per connection.
+/// The maximum number of watches per lane. `WATCHES_EACH` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 pub const WATCHES_EACH: usize = 10_000;
 
-/// The most pending history reads per connection. Each can produce an answer of the maximum size.
+/// The maximum number of pending history reads per connection. Each can produce an answer of the maximum size.
 const HISTORIES_MAX: u32 = 8;
 
 /// The token bit of reads that watches issue. Pass their answers to `Watches::on_answer`.

@@ -1,4 +1,4 @@
-//! Watchers that do not read, for a while or for ever.
+//! Watchers that do not read, for a while or forever.
 
 use quorate_base::ConnId;
 use quorate_doors::Bounds;

@@ -9,7 +9,7 @@ use super::{Connections, find};
 /// A client counts as stalled if it reads no output, or sends no more of an incomplete request, for this long.
 const STALLED_AFTER: Nanos = Nanos(200_000_000);
 
-/// The most connections cut in one turn to make room: each has a session to clean up.
+/// The maximum number of connections cut in one turn to make room: each has a session to clean up.
 const CUTS: usize = 8;
 
 impl Connections {

@@ -164,7 +164,7 @@ fn keep(inbox: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests) {
     inbox.extend_from_slice(bytes);
 }
 
-/// Returns how many bytes the first frame needs. It must be more than there are, or the session would be called for ever.
+/// Returns how many bytes the first frame needs. It must be more than there are, or the session would be called forever.
 fn frame_of(stop: Stop, there: usize) -> usize {
     match stop {
         Stop::Frame(need) => {

@@ -19,8 +19,8 @@ fn the_logs_room_is_counted_in_slots_and_in_pages() {
     assert!(rig.store.log().left(false) < rig.store.log().left(true));
 }
 
-/// Log below a snapshot stays for members that lag. It once counted as log written since that snapshot, so a node that was
-/// started and became the leader ordered another snapshot at once.
+/// Regression: log below a snapshot stays for members that lag. It once counted as log written since that snapshot, so a node
+/// that was started and became the leader ordered another snapshot at once.
 #[test]
 fn log_below_the_base_does_not_call_for_a_snapshot() {
     let params = Params::tiny();
