@@ -31,6 +31,9 @@ pub enum Error {
     TooLong { length: usize, max: usize },
     #[error("a server sent what no server of ours sends: {0}")]
     Protocol(&'static str),
+    /// The thread of an async client could not start, or has panicked.
+    #[error("the client's thread is not running: {0}; connect again")]
+    Thread(String),
 }
 
 impl Error {
@@ -52,6 +55,13 @@ impl Error {
 
     /// Whether the request may have been carried out all the same.
     pub fn is_ambiguous(&self) -> bool {
-        matches!(self, Error::Unknown | Error::TimedOut(_) | Error::SessionGone | Error::Unreachable { .. })
+        matches!(
+            self,
+            Error::Unknown
+                | Error::TimedOut(_)
+                | Error::SessionGone
+                | Error::Unreachable { .. }
+                | Error::Thread(_)
+        )
     }
 }

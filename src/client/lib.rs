@@ -1,4 +1,4 @@
-//! The native client: blocking and pipelined, on plain sockets, without a runtime.
+//! The native client of quorate, with blocking, pipelined and async calls. Begin with [`Client`] or [`AsyncClient`].
 //!
 //! [`Client`] offers one call per operation. It is built on [`Pipe`], which allows any number of concurrent requests: `start_*`
 //! sends, `finish` waits. Both reconnect by themselves, to the next server of the list. They repeat unanswered requests where
@@ -32,18 +32,37 @@
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
 //!
+//! With any async executor:
+//!
+//! ```no_run
+//! use quorate_client::{AsyncClient, Config, History};
+//!
+//! # async fn example() -> Result<(), quorate_client::Error> {
+//! let client = AsyncClient::connect(Config::new(["127.0.0.1:7411"])).await?;
+//! let mut watch = client.watch(History { key: b"greeting".to_vec(), ..History::default() }).await?;
+//! let revision = client.put(b"greeting", b"hello").await?;
+//! assert_eq!(watch.changes().await?.revision, revision);
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! The operations are those of [`quorate_protocol::ops`]. Revisions, ranges, transactions, leases and watches have the same
 //! meaning as in etcd.
 
+#[macro_use]
+mod calls;
+
+mod asynchronous;
 mod blocking;
 mod config;
 mod error;
 mod link;
 mod pipe;
-#[doc(hidden)]
 pub mod responses;
 mod watch;
+mod worker;
 
+pub use asynchronous::{AsyncClient, AsyncWatch};
 pub use blocking::Client;
 pub use config::{Config, Session, Tls};
 pub use error::Error;

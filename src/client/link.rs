@@ -79,6 +79,14 @@ impl Link {
         }
     }
 
+    pub(super) fn stream(&self) -> &TcpStream {
+        self.socket.stream()
+    }
+
+    pub(super) fn has_output(&self) -> bool {
+        !self.out.is_empty()
+    }
+
     /// Buffers a frame. The buffer is sent by `flush`, or when it is large.
     pub(super) fn put(&mut self, frame: &[u8]) -> io::Result<()> {
         self.out.extend_from_slice(frame);

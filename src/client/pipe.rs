@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::Open;
@@ -104,16 +105,13 @@ impl Pipe {
     /// The same, with the archive of a `Write`.
     pub fn start_write_bytes(&mut self, archive: &[u8]) -> Result<Ticket, Error> {
         self.ensure_session()?;
-        let Some(session) = &self.session else {
+        if self.session.is_none() {
             let number = self.free_number();
             return self.start(Ask::Write, number, archive, Again::No);
-        };
-        // A slot of the session's window is reused only when its last write has ended.
-        let (number, window) = (self.next, session.window);
-        while self.outstanding.first_key_value().is_some_and(|(oldest, _)| *oldest + window <= number) {
-            let deadline = self.deadline();
-            self.wait_for_news(deadline)?;
         }
+        self.wait_while(Pipe::window_is_full)?;
+        self.ensure_session()?; // It may have expired during the wait.
+        let number = self.next;
         let ticket = self.start(Ask::Write, number, archive, Again::Yes)?;
         self.next = number + 1;
         Ok(ticket)
@@ -149,21 +147,18 @@ impl Pipe {
         self.ensure_link(deadline)
     }
 
-    /// Waits for the replies of a request: see `realms::reply` and `responses`.
+    /// Waits for the replies of a request: see `quorate_protocol::reply` and `responses`.
     pub fn finish(&mut self, ticket: Ticket) -> Result<Vec<u8>, Error> {
         let deadline = self.deadline();
         loop {
             if let Some(result) = self.done.remove(&ticket.0) {
                 return result;
             }
-            match self.outstanding.get_mut(&ticket.0) {
-                None => return Err(Error::Protocol("the ticket was finished before")),
-                Some(sent) if Instant::now() >= deadline => {
-                    sent.abandoned = true;
-                    self.leave_silent_server();
-                    return Err(Error::TimedOut(self.config.timeout));
-                }
-                Some(_) => {}
+            if !self.outstanding.contains_key(&ticket.0) {
+                return Err(Error::Protocol("the ticket was finished before"));
+            }
+            if Instant::now() >= deadline {
+                return Err(self.abandon(ticket));
             }
             self.wait_for_news(deadline)?;
         }
@@ -272,6 +267,60 @@ impl Pipe {
         self.finish(ticket).map(|_| ())
     }
 
+    /// Gives up on a request that has timed out.
+    pub(super) fn abandon(&mut self, ticket: Ticket) -> Error {
+        if let Some(sent) = self.outstanding.get_mut(&ticket.0) {
+            sent.abandoned = true;
+        }
+        self.leave_silent_server();
+        Error::TimedOut(self.config.timeout)
+    }
+
+    /// Whether a request can start without waiting.
+    pub(super) fn has_room(&self) -> bool {
+        self.link.is_some() && !self.is_full() && !self.window_is_full()
+    }
+
+    pub(super) fn has_output(&self) -> bool {
+        self.link.as_ref().is_some_and(Link::has_output)
+    }
+
+    pub(super) fn stream(&self) -> Option<&TcpStream> {
+        self.link.as_ref().map(Link::stream)
+    }
+
+    /// Sends the buffered requests and handles the frames that were already received.
+    pub(super) fn pump(&mut self) {
+        if self.link.as_mut().is_some_and(|link| link.flush().is_err()) || self.take_frames().is_err() {
+            self.lose_link();
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.outstanding.len() >= self.config.outstanding
+    }
+
+    /// A slot of the session's window is reused only when its last write has ended.
+    fn window_is_full(&self) -> bool {
+        let oldest = self.outstanding.keys().next();
+        self.session
+            .as_ref()
+            .zip(oldest)
+            .is_some_and(|(session, oldest)| oldest + session.window <= self.next)
+    }
+
+    fn wait_while(&mut self, blocked: fn(&Pipe) -> bool) -> Result<(), Error> {
+        let deadline = self.deadline();
+        while blocked(self) {
+            if Instant::now() >= deadline {
+                self.leave_silent_server();
+                return Err(Error::TimedOut(self.config.timeout));
+            }
+            self.wait_for_news(deadline)?;
+        }
+        Ok(())
+    }
+
     fn deadline(&self) -> Instant {
         Instant::now() + self.config.timeout
     }
@@ -286,10 +335,7 @@ impl Pipe {
         if body.len() > max {
             return Err(Error::TooLong { length: body.len(), max });
         }
-        while self.outstanding.len() >= self.config.outstanding {
-            let deadline = self.deadline();
-            self.wait_for_news(deadline)?;
-        }
+        self.wait_while(Pipe::is_full)?;
         let deadline = self.deadline();
         self.ensure_link(deadline)?;
         let mut frame = Vec::with_capacity(HEAD + body.len());
@@ -324,7 +370,7 @@ impl Pipe {
     }
 
     /// Sends the buffered requests and handles what arrives, on a new connection if necessary.
-    fn wait_for_news(&mut self, deadline: Instant) -> Result<(), Error> {
+    pub(super) fn wait_for_news(&mut self, deadline: Instant) -> Result<(), Error> {
         self.ensure_link(deadline)?;
         if self.exchange(deadline).is_err() {
             self.lose_link(); // The caller repeats this until its own deadline.
@@ -413,7 +459,7 @@ impl Pipe {
     }
 
     /// A server that has been silent for a whole time-out is frozen or cut off, even if its connection still stands.
-    fn leave_silent_server(&mut self) {
+    pub(super) fn leave_silent_server(&mut self) {
         if self.link.as_ref().is_some_and(|link| link.heard.elapsed() >= self.config.timeout) {
             self.lose_link();
         }
@@ -430,7 +476,7 @@ impl Pipe {
         }
     }
 
-    fn ensure_link(&mut self, deadline: Instant) -> Result<(), Error> {
+    pub(super) fn ensure_link(&mut self, deadline: Instant) -> Result<(), Error> {
         if self.link.is_some() {
             return Ok(());
         }

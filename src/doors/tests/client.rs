@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use futures_lite::future::{block_on, poll_once};
 use quorate_base::{ConnId, Rng};
 use quorate_client::*;
 use quorate_doors::Bounds;
@@ -259,4 +260,57 @@ fn the_client_supports_all_operations_of_the_realm() {
     assert!(matches!(large, Err(Error::TooLong { .. })), "{large:?}");
     client.local_reads(true);
     assert!(client.get(b"n0001").unwrap().is_some());
+}
+
+#[test]
+fn a_full_window_times_out_when_the_server_does_not_answer() {
+    let server = Server::start(1);
+    let config = server.config().exactly_once(Session { window: 1, ..Session::default() });
+    let mut pipe = Pipe::connect(config.timeout(Duration::from_secs(1))).unwrap();
+    server.applies.store(false, Ordering::Relaxed);
+    let _ = pipe.start_write(&[put(b"k", 0)]).unwrap();
+    assert!(matches!(pipe.start_write(&[put(b"k", 1)]), Err(Error::TimedOut(_))));
+}
+
+#[test]
+fn async_tasks_share_a_connection_that_breaks() {
+    let server = Server::start(3);
+    let config = server.config().exactly_once(Session { window: 4, ..Session::default() });
+    let client = block_on(AsyncClient::connect(config)).unwrap();
+    let mut watch = block_on(client.watch(History { key: b"k".to_vec(), ..History::default() })).unwrap();
+    assert!(
+        block_on(poll_once(watch.changes())).is_none(),
+        "this dropped call must not take the first change"
+    );
+    server.breaks.store(100, Ordering::Relaxed);
+    std::thread::scope(|threads| {
+        for _ in 0..8 {
+            let task = async {
+                for _ in 0..25 {
+                    let revision = client.put(b"k", b"v").await.unwrap();
+                    assert!(client.get(b"k").await.unwrap().unwrap().modified >= revision);
+                }
+            };
+            threads.spawn(move || block_on(task)); // The futures are `Send`.
+        }
+    });
+    for revision in 2..202 {
+        assert_eq!(block_on(watch.changes()).unwrap().revision, revision);
+    }
+    assert_eq!(server.end().machine.kv().revision(), 201, "each write took effect once");
+}
+
+#[test]
+fn async_calls_time_out_and_do_not_delay_each_other() {
+    let server = Server::start(4);
+    let mut client = block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
+    client.local_reads(true);
+    server.applies.store(false, Ordering::Relaxed);
+    let mut write = std::pin::pin!(client.put(b"k", b"v"));
+    assert!(block_on(poll_once(&mut write)).is_none());
+    assert_eq!(block_on(client.get(b"k")), Ok(None));
+    assert!(block_on(poll_once(&mut write)).is_none(), "the read did not wait for the write");
+    assert!(matches!(block_on(write), Err(Error::TimedOut(_))));
+    server.end();
+    assert!(block_on(client.get(b"k")).is_err());
 }

@@ -1,0 +1,82 @@
+//! The async client. It works with any executor, because a thread of its own drives the connection.
+
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+use quorate_protocol::ops::{Delete, Grant, History, Op, Put, Range, Txn};
+
+use crate::calls::{Calls, Request};
+use crate::worker::{self, Command, Handle};
+use crate::{Changes, Config, Deleted, Error, Kv, Lease, Outcome, Ranged, Totals, WatchId};
+
+/// A client with async calls. Its clones share one connection, and their concurrent requests are pipelined. The connection closes
+/// when the last clone and the last watch are dropped.
+///
+/// Dropping the future of a write does not cancel the write.
+#[derive(Clone)]
+pub struct AsyncClient {
+    worker: Arc<Handle>,
+    local: bool,
+}
+
+/// A watch that continues after reconnections. The client buffers its changes until they are read. Dropping it cancels it.
+pub struct AsyncWatch {
+    worker: Arc<Handle>,
+    id: WatchId,
+    /// Outlives a dropped call of `changes`, so that the next call gets its result.
+    pending: Option<oneshot::Receiver<Result<Changes, Error>>>,
+}
+
+macro_rules! asynchronous {
+    ($($(#[$doc:meta])* fn $name:ident($($arg:ident: $Arg:ty),*) -> $Result:ty;)*) => {
+        $($(#[$doc])* pub async fn $name(&self, $($arg: $Arg),*) -> Result<$Result, Error> {
+            Calls::$name(&mut &*self, $($arg),*).await
+        })*
+    };
+}
+
+impl AsyncClient {
+    /// Connects, and opens the exactly-once session if the configuration asks for one.
+    pub async fn connect(config: Config) -> Result<AsyncClient, Error> {
+        Ok(AsyncClient { worker: Arc::new(worker::spawn(config).await?), local: false })
+    }
+
+    /// See [`Client::local_reads`](crate::Client::local_reads). The setting applies to this clone only.
+    pub fn local_reads(&mut self, local: bool) {
+        self.local = local;
+    }
+
+    operations!(asynchronous);
+
+    /// Watches a range from a revision on. Revision 0 means from now on.
+    pub async fn watch(&self, history: History) -> Result<AsyncWatch, Error> {
+        let id = self.worker.submit(|reply| Command::Watch(history, reply)).await??;
+        Ok(AsyncWatch { worker: self.worker.clone(), id, pending: None })
+    }
+}
+
+impl Calls for &AsyncClient {
+    async fn send(&mut self, request: Request) -> Result<Vec<u8>, Error> {
+        self.worker.submit(|reply| Command::Request(request, reply)).await?
+    }
+
+    fn reads_locally(&self) -> bool {
+        self.local
+    }
+}
+
+impl AsyncWatch {
+    /// Waits for the changes of the next revision. No change is lost if the future is dropped, for instance by a timeout.
+    pub async fn changes(&mut self) -> Result<Changes, Error> {
+        let submit = || self.worker.submit(|reply| Command::Changes(self.id, reply));
+        let result = self.pending.get_or_insert_with(submit).await;
+        self.pending = None;
+        result?
+    }
+}
+
+impl Drop for AsyncWatch {
+    fn drop(&mut self) {
+        self.worker.send(Command::Cancel(self.id));
+    }
+}
