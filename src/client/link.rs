@@ -5,7 +5,6 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_base::host_of;
 use quorate_protocol::wire::{self, Ask, Fault, Front, Head, Hello, Say, Welcome};
 use quorate_tls::Socket;
 use rustls::ClientConfig;
@@ -38,11 +37,12 @@ impl Link {
         timeout: Duration,
     ) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
+        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
         let mut last = io::Error::new(ErrorKind::NotFound, format!("{server} names no address"));
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
-                    return Link::greet(Socket::new(stream, host_of(server), tls)?, hello, deadline);
+                    return Link::greet(Socket::new(stream, host, tls)?, hello, deadline);
                 }
                 Err(error) => last = error,
             }

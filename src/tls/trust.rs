@@ -62,12 +62,8 @@ pub struct Trust {
 
 impl Trust {
     pub fn load(ca: &Path, crl: Option<&Path>) -> Result<Trust, BadTls> {
-        let (authorities, mut roots) = (certificates(ca)?, RootCertStore::empty());
-        for certificate in &authorities {
-            let added = roots.add(certificate.clone());
-            added.map_err(|e| bad(ca, format!("not a valid CA certificate: {e}")))?;
-        }
-        let roots = Arc::new(roots);
+        let authorities = certificates(ca)?;
+        let roots = super::roots(ca, &authorities)?;
         let revoked = crl.map(|file| lists(file, ca, &roots).map(|lists| (file.to_owned(), lists)));
         let revoked = revoked.transpose()?;
         let crls = || revoked.iter().flat_map(|(_, lists)| lists).cloned();
