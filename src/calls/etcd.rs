@@ -46,6 +46,12 @@ pub fn message(layout: &Message, rng: &mut Rng, words: &Words) -> Vec<u8> {
     Draw { rng, words }.message(layout, 0)
 }
 
+/// The layout of a method's requests.
+pub fn layout_of(method: Method) -> &'static Message {
+    let like = if method == Method::RangeStream { Method::Range } else { method };
+    schema::request(like).unwrap_or(&schema::NAME)
+}
+
 struct Draw<'a> {
     rng: &'a mut Rng,
     words: &'a Words,
@@ -59,7 +65,12 @@ impl Draw<'_> {
             let count = match field.kind {
                 Kind::Message(_) if depth >= DEPTH_MAX => 0,
                 _ if (*first..=*last).contains(&field.number) => u64::from(chosen == u64::from(field.number)),
-                _ if field.repeated => self.rng.below(3),
+                _ if field.repeated => {
+                    self.words.list(self.rng, 2, |rng, words| {
+                        Draw { rng, words }.field(field, &mut key, depth, &mut out)
+                    });
+                    continue;
+                }
                 // Requests with many options are rarely valid.
                 _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
                 _ if field.number == 2 => self.rng.chance(0.7).into(),
@@ -163,13 +174,15 @@ impl RandomClient for Grpc {
             out.extend_from_slice(&CANCEL.to_be_bytes());
         }
         let &(method, service, name) = rng.pick(METHODS);
-        let like = if method == Method::RangeStream { Method::Range } else { method };
-        let layout = schema::request(like).unwrap_or(&schema::NAME);
         self.wire.timeout =
             if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
         let stream = self.wire.begin(out, &format!("/{service}/{name}"));
-        for _ in 0..if method.is_stream() { rng.between(1, 3) } else { 1 } {
-            self.wire.say(out, stream, &message(layout, rng, words), !method.is_stream());
+        let mut send = |rng: &mut Rng, words: &Words| {
+            self.wire.say(out, stream, &message(layout_of(method), rng, words), !method.is_stream());
+        };
+        send(rng, words);
+        if method.is_stream() {
+            words.list(rng, 2, send);
         }
         self.pending.insert(stream);
         self.latest = Some(stream);

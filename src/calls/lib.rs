@@ -5,6 +5,7 @@ pub mod admin;
 pub mod consul;
 pub mod dns;
 pub mod etcd;
+pub mod http2;
 pub mod native;
 pub mod responses;
 pub mod zk;

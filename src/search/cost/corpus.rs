@@ -1,0 +1,50 @@
+//! The worst inputs that the search has found. The folder `corpus` has those whose defects are fixed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::fixture::{Protocol, TOKEN};
+use super::recording::{Event, Recording};
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cost/corpus");
+
+pub fn files() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(FOLDER).expect("the search runs where its source tree is");
+    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    files.sort();
+    files
+}
+
+pub fn read(path: &Path) -> Result<Recording, String> {
+    let file = std::fs::read(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
+    Recording::decode(&file)
+        .ok_or_else(|| format!("{} is not a recording; use a file that --keep wrote", path.display()))
+}
+
+/// The corpus for real sockets: the name of a listener and all bytes of one connection. Consul's requests carry the given token.
+#[allow(dead_code)]
+pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
+    let mut streams = Vec::new();
+    for path in files() {
+        let mut connections = BTreeMap::new();
+        for event in read(&path).expect("the corpus is valid").events {
+            match event {
+                Event::Connect { slot, protocol } => drop(connections.insert(slot, (protocol, Vec::new()))),
+                Event::Bytes { slot, bytes } => {
+                    drop(connections.entry(slot).and_modify(|(_, all)| all.extend(bytes)))
+                }
+                _ => {}
+            }
+        }
+        // A few of a recording's connections are enough: the others repeat them.
+        for (protocol, mut bytes) in connections.into_values().filter(|(_, bytes)| !bytes.is_empty()).take(8)
+        {
+            if protocol == Protocol::Consul {
+                bytes = String::from_utf8_lossy(&bytes).replace(TOKEN, consul_token).into();
+            }
+            streams
+                .push((quorate_doors::listener(protocol.listener()).expect("a door's listener").name, bytes));
+        }
+    }
+    streams
+}

@@ -1,0 +1,113 @@
+//! The best programs so far: one for each goal, call and shape of call. Keeping them apart stops one expensive call from taking
+//! over the search.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_base::Rng;
+
+use super::execution::{Cost, nominal_time};
+use super::program::{Program, Step};
+
+/// A score must improve by this factor, which is more than the usual noise.
+const PROGRESS: f64 = 1.25;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Goal {
+    LongestTurn,
+    PerByteSent,
+    PerByteStored,
+    Uncounted,
+    /// Large states are no defect, but other calls need them.
+    Records,
+}
+
+const GOALS: [(Goal, &str); 5] = [
+    (Goal::LongestTurn, "longest turn within the limit, ms"),
+    (Goal::PerByteSent, "ns per byte sent or received"),
+    (Goal::PerByteStored, "ns per call and byte stored earlier"),
+    (Goal::Uncounted, "CPU time as a multiple of the counted work"),
+    (Goal::Records, "records stored"),
+];
+
+impl Goal {
+    /// The constants in the divisors keep the fixed costs of tiny steps from winning.
+    fn score(self, cost: &Cost, times: usize) -> f64 {
+        let nanos = cost.total.as_nanos() as f64;
+        match self {
+            Goal::LongestTurn => cost.longest.as_secs_f64() * 1e3,
+            Goal::PerByteSent => nanos / (cost.sent + cost.received + 1000) as f64,
+            Goal::PerByteStored => nanos / times as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
+            Goal::Uncounted => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
+            Goal::Records => cost.added as f64,
+        }
+    }
+}
+
+struct Elite {
+    name: String,
+    score: f64,
+    program: Program,
+}
+
+#[derive(Default)]
+pub struct Population {
+    elites: [Vec<Elite>; GOALS.len()],
+    /// The index among each goal's elites, by call and shape.
+    places: BTreeMap<(String, [bool; 3]), usize>,
+    /// By call: the time that descendants of its programs have used.
+    spent: BTreeMap<String, Duration>,
+}
+
+impl Population {
+    /// Keeps `step`, with the steps before it, for each goal where it beats the best program so far.
+    pub fn offer(&mut self, is_guarded: bool, before: &[Step], step: &Step, cost: &Cost) {
+        let (times, is_long) = match step {
+            Step::Call(call) => (call.times, call.has_long_text()),
+            _ => (1, false),
+        };
+        let count = self.places.len();
+        let place =
+            *self.places.entry((cost.name.clone(), [is_guarded, times > 1, is_long])).or_insert(count);
+        for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
+            let score = goal.score(cost, times);
+            if elites.get(place).is_none_or(|best| score > best.score * PROGRESS) {
+                let steps = before.iter().chain([step]).cloned().collect();
+                let elite = Elite { name: cost.name.clone(), score, program: Program { is_guarded, steps } };
+                if place == count { elites.push(elite) } else { elites[place] = elite }
+            }
+        }
+    }
+
+    /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
+    pub fn select(&self, rng: &mut Rng) -> (String, Program) {
+        let elites = rng.pick(&self.elites);
+        let merit = |elite: &Elite| {
+            elite.score / (0.1 + self.spent.get(&elite.name).map_or(0.0, Duration::as_secs_f64)).powi(2)
+        };
+        let entrants = (0..elites.len().min(2 << rng.below(5))).map(|_| rng.pick(elites));
+        let winner = entrants.max_by(|a, b| merit(a).total_cmp(&merit(b)));
+        winner.map(|elite| (elite.name.clone(), elite.program.clone())).unwrap_or_default()
+    }
+
+    pub fn charge(&mut self, name: String, time: Duration) {
+        *self.spent.entry(name).or_default() += time;
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.places.keys().any(|(known, _)| known == name)
+    }
+
+    /// Prints the five worst calls for each goal.
+    pub fn report(&self) {
+        for (elites, (_, title)) in self.elites.iter().zip(GOALS) {
+            println!("{title} (single measurements):");
+            let mut sorted: Vec<&Elite> = elites.iter().collect();
+            sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
+            let mut seen = std::collections::BTreeSet::new();
+            for elite in sorted.into_iter().filter(|elite| seen.insert(&elite.name)).take(5) {
+                println!("{:12.1}  {}", elite.score, elite.name);
+            }
+        }
+    }
+}
