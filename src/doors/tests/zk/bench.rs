@@ -167,7 +167,7 @@ impl Bench {
             while self.tree.apply(&self.at, &command, &mut effects) == Flow::Again {}
             outcomes.push((sequence, effects));
             self.behind.reach(sequence);
-            if let Some(reads) = self.behind.ripe() {
+            if let Some(reads) = self.behind.take_ready() {
                 self.hand_out(&mut outcomes);
                 self.answer_all(&reads.items, &reads.queries);
             }
