@@ -2,8 +2,6 @@
 
 mod consul;
 mod etcd;
-#[cfg(test)]
-mod tests;
 mod zookeeper;
 
 use quorate_base::Block;

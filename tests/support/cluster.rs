@@ -181,6 +181,11 @@ impl Cluster {
         }
     }
 
+    pub fn assert_equal_states(&self) {
+        let members: Vec<_> = self.nodes().iter().map(|node| (node.admin, self.data_of(node.id))).collect();
+        super::digests::assert_equal_states(&members, &self.doing);
+    }
+
     pub fn data_of(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }

@@ -2,6 +2,7 @@
 
 pub mod cluster;
 pub mod crowd;
+pub mod digests;
 pub mod filter;
 pub mod keeper;
 pub mod lan;

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_base::planted::{self, Bug};
 use quorate_base::{ClusterId, Index};
 use quorate_bolt::records::{self, Change, Lease, Meta};
 use quorate_bolt::{Database, Error, Source};
@@ -162,6 +163,9 @@ fn take_in(database: &mut Database<Data>, bump: u64, cluster: ClusterId) -> Resu
             import.auth().add_user(user.name, user.password, roles);
             found.users += 1;
         }
+    }
+    if planted::is(Bug::RandomImportSecret) {
+        secret.take(b"", &drive::random().to_le_bytes());
     }
     import.auth().set(auth.enabled, auth.revision, secret.finish());
     let (last, mut compacted) = (last + bump, meta.compacted().unwrap_or(0));
