@@ -7,6 +7,7 @@ mod caller;
 mod chores;
 mod consul;
 mod etcd;
+pub mod first_seconds;
 mod judge;
 mod keeper;
 mod wishes;

@@ -146,6 +146,8 @@ pub struct Swarm {
     pub has_etcds: bool,
     /// There are clients of the Consul door.
     pub has_consuls: bool,
+    /// The nodes have Consul's DNS door.
+    pub has_dns: bool,
     /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
 }
@@ -261,6 +263,7 @@ impl Swarm {
             has_keepers: false,
             has_etcds: false,
             has_consuls: false,
+            has_dns: false,
             cores: 1,
             kinds,
         }

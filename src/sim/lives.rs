@@ -38,6 +38,7 @@ impl World {
                 }
                 self.net.start(node);
                 self.witness(node); // Start recording applied batches.
+                self.rush_to(node);
                 self.wake(node, Nanos(0));
             }
             Err(why) => self.on_refusal(node, why),

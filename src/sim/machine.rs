@@ -34,7 +34,9 @@ use crate::cores::Threads;
 use crate::disk::VirtualDisk;
 use crate::faults::Swarm;
 use crate::impostors::{self, Counter};
-use crate::net::{CONSULS, ETCDS, KEEPERS, NetNews, NodeNet, address, as_caller, as_guest, node_at};
+use crate::net::{
+    CONSULS, ETCDS, KEEPERS, NetNews, NodeNet, RESOLVER, address, as_caller, as_guest, node_at,
+};
 use crate::probes;
 use crate::schemes::Sight;
 
@@ -373,7 +375,8 @@ fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
         consul::World { stop: || {}, probe: probes::begin, wall_ms: || 0, read: |_| Err(String::new()) };
     let config = || consul::Config { seed: origin.0, world: Some(world), ..consul::Config::default() };
     let consul = swarm.has_consuls.then(|| consul::Consul::new(0, Arc::new(config())));
-    let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, ..Doors::default() };
+    let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+    let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
     Edge::new(origin, Bounds::default(), Limits::default(), doors, lanes)
 }
 
@@ -384,6 +387,7 @@ pub fn with_event<R>(news: NetNews, call: impl FnOnce(NetEvent<'_>) -> R) -> R {
             let is = |client: fn(NodeId) -> Option<usize>| node_at(from).and_then(client);
             let at = match (is(as_guest), is(as_caller)) {
                 (Some(_), _) => zk::PLAIN,
+                (_, Some(RESOLVER)) => consul::dns::LISTENER,
                 (_, Some(at)) if at >= CONSULS => consul::LISTENER,
                 (_, Some(at)) if at >= ETCDS => etcd::CALLS,
                 (_, Some(at)) if at >= KEEPERS => zk::PLAIN,

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 pub use addresses::{
-    CONSULS, ETCDS, KEEPERS, address, as_caller, as_guest, as_stranger, caller, guest, node_at, stranger,
+    CONSULS, ETCDS, KEEPERS, RESOLVER, address, as_caller, as_guest, as_stranger, caller, guest, node_at,
+    stranger,
 };
 use quorate_base::ports::{Datagrams, Ended, Listener, Net};
 use quorate_base::{ConnId, Nanos, NodeId, Rng};

@@ -23,6 +23,8 @@ pub enum Scheme {
     Cores,
     /// Adds non-members that connect to the peer ports.
     Strangers,
+    /// Clients of all doors use each node from the moment it starts.
+    FirstSeconds,
 }
 
 impl Scheme {
@@ -34,6 +36,7 @@ impl Scheme {
             _ if bug.is_of_etcd() => Scheme::Etcd,
             _ if bug.is_of_consul() => Scheme::Consul,
             Bug::HearStrangers | Bug::DeafToNewMembers => Scheme::Strangers,
+            Bug::ForgetDecided => Scheme::FirstSeconds,
             _ => Scheme::Plain,
         }
     }
@@ -57,6 +60,7 @@ pub fn run(scheme: Scheme, seed: u64, print: bool) -> Run {
         Scheme::Sessions => World::with_guests(seed),
         Scheme::Realms | Scheme::Etcd | Scheme::Consul | Scheme::Cores => World::with_callers(seed, scheme),
         Scheme::Strangers => World::with_strangers(seed),
+        Scheme::FirstSeconds => World::with_first_seconds(seed),
     };
     world.trace.print = print;
     if print {
@@ -83,7 +87,7 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_run_twice() {
         use Scheme::*;
-        let all = [Plain, Sessions, Realms, Etcd, Consul, Cores, Strangers];
+        let all = [Plain, Sessions, Realms, Etcd, Consul, Cores, Strangers, FirstSeconds];
         for (scheme, seed) in all.into_iter().flat_map(|s| (1..=4).map(move |n| (s, n))) {
             let (first, second) = (run(scheme, seed, false), run(scheme, seed, false));
             assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scheme:?} {seed}");

@@ -115,6 +115,13 @@ tally! {
     impasses,
     /// Reports that no node can lead.
     alarms,
+    /// How often all members were killed and one returned alone.
+    outages,
+    /// Local reads that a node answered in its first seconds while it had no leader, by door.
+    leaderless_native,
+    leaderless_etcd,
+    leaderless_consul,
+    leaderless_dns,
 }
 
 impl Tally {
@@ -148,6 +155,21 @@ impl Tally {
 
     /// The counters that must be above zero after a few hundred seeds.
     pub fn required(&self, scheme: Scheme) -> Vec<(&'static str, u64)> {
+        if scheme == Scheme::FirstSeconds {
+            return vec![
+                ("members that returned alone", self.outages),
+                ("snapshot installs", self.installs),
+                ("member changes", self.member_changes),
+                ("native reads answered without a leader", self.leaderless_native),
+                ("etcd reads answered without a leader", self.leaderless_etcd),
+                ("Consul reads answered without a leader", self.leaderless_consul),
+                ("DNS queries answered without a leader", self.leaderless_dns),
+                ("answers to native clients", self.caller_replies),
+                ("answers to etcd clients", self.etcd_replies),
+                ("answers to Consul clients", self.consul_replies),
+                ("answers to ZooKeeper clients", self.keeper_replies),
+            ];
+        }
         if scheme == Scheme::Strangers {
             return vec![
                 ("elections", self.elections),
@@ -235,6 +257,7 @@ impl Tally {
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = match (self.session_replies, self.caller_replies) {
+            _ if self.leaderless_native > 0 => Scheme::FirstSeconds,
             (0, 0) => Scheme::Plain,
             (0, _) if self.etcd_replies > 0 => Scheme::Etcd,
             (0, _) if self.consul_replies > 0 => Scheme::Consul,

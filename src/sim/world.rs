@@ -13,6 +13,7 @@ use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
 
 use crate::atlas::Atlas;
 use crate::callers::Callers;
+use crate::callers::first_seconds::FirstSeconds;
 use crate::clients::{Clients, Manners};
 use crate::disk::VirtualDisk;
 use crate::epilogue::Epilogue;
@@ -57,6 +58,7 @@ pub enum Event {
     Strike { node: NodeId, life: u64, blow: Blow },
     StrikeLeader(Blow),
     Agenda,
+    FirstSeconds,
 }
 
 /// A scheduled event. Ordered by time, then by a random tie-breaker, then by insertion.
@@ -109,6 +111,7 @@ pub struct World {
     pub clients: Clients,
     pub guests: Option<Box<Guests>>,
     pub callers: Option<Box<Callers>>,
+    pub first_seconds: Option<Box<FirstSeconds>>,
     pub strangers: Option<Strangers>,
     pub oracles: Oracles,
     pub tally: Tally,
@@ -159,6 +162,9 @@ impl World {
         swarm.has_keepers = matches!(scheme, Scheme::Realms | Scheme::Cores) && seed % 3 == 2;
         swarm.cores = if scheme == Scheme::Cores { *rng.pick(&[3, 8]) } else { 1 };
         (swarm.has_etcds, swarm.has_consuls) = (scheme == Scheme::Etcd, scheme == Scheme::Consul);
+        if scheme == Scheme::FirstSeconds {
+            swarm.for_first_seconds();
+        }
         let callers = Callers::new(&mut rng, &swarm);
         let mut world = World::of(seed, swarm, rng);
         for at in callers.machines() {
@@ -208,6 +214,7 @@ impl World {
             clients,
             guests: None,
             callers: None,
+            first_seconds: None,
             strangers: None,
             oracles: Oracles::default(),
             tally: Tally::default(),
@@ -353,7 +360,7 @@ impl World {
                     self.trace.take(u64::from(node.0));
                     match (as_guest(node), as_caller(node), as_stranger(node)) {
                         (Some(at), ..) => self.tell_guest(at, news),
-                        (_, Some(at), _) => self.tell_caller(at, news),
+                        (_, Some(at), _) => self.tell_reader_or_caller(at, news),
                         (.., Some(at)) => self.tell_stranger(at, news),
                         _ => self.tell(node, News::Net(news)),
                     }
@@ -362,13 +369,16 @@ impl World {
             Event::Client(client) => self.step_client(client),
             Event::Guest(at) => self.step_guest(at),
             Event::Caller(at) => self.step_caller(at),
+            Event::FirstSeconds => self.step_first_seconds(),
             Event::Stranger(at) => self.step_stranger(at),
             Event::Knock { node, life, knock } if self.machine(node).life == life => self.knock(node, *knock),
             Event::Knock { .. } => {}
             Event::HangUp(at, conn) => self.leave_node(at, conn),
             Event::Fault => {
                 if self.phase == Phase::Storm {
-                    self.inject();
+                    if !self.play_outage() {
+                        self.inject();
+                    }
                     self.next_fault();
                 }
             }

@@ -63,7 +63,7 @@ impl Default for Answering {
 impl Apply {
     /// No local read is answered before the state has come to this index.
     pub fn open_at(&mut self, index: Index) {
-        self.reads.opens_at = index;
+        self.reads.opens_at = if planted::is(Bug::ForgetDecided) { Index(0) } else { index };
     }
 
     /// Whether local reads may be answered: all that this node knew to be decided when it started is applied.

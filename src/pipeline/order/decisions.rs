@@ -135,6 +135,7 @@ impl Order {
     fn note_commit(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.lasting_commit()
             && self.announced.update_commit(now, commit)
+            && !planted::is(Bug::ForgetDecided)
         {
             self.lanes.store.0.post(StoreIn::Decided(commit));
         }

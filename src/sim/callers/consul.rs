@@ -48,7 +48,7 @@ impl Told {
     }
 
     /// Checks and records an observed value. `floor` is the lowest index allowed, given the responses before this request.
-    fn show(&mut self, key: &str, index: u64, value: &str, floor: u64) -> Verdict {
+    pub fn show(&mut self, key: &str, index: u64, value: &str, floor: u64) -> Verdict {
         if index < floor {
             return Err(format!("12: {key} is shown as of index {index}, {floor} was seen before"));
         }

@@ -42,6 +42,9 @@ pub struct Args {
     /// Run worlds with strangers that try to pass for members.
     #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul", "cores"])]
     pub strangers: bool,
+    /// Run worlds in which clients of all doors use each node from the moment it starts.
+    #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul", "cores", "strangers"])]
+    pub first_seconds: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
     pub trace: bool,
@@ -105,6 +108,7 @@ impl Args {
             None if self.consul => Scheme::Consul,
             None if self.cores => Scheme::Cores,
             None if self.strangers => Scheme::Strangers,
+            None if self.first_seconds => Scheme::FirstSeconds,
             None => Scheme::Plain,
         }
     }
@@ -258,6 +262,7 @@ fn complain(scheme: Scheme, seed: u64, result: &Result<Run, String>) -> bool {
             Scheme::Consul => " --consul",
             Scheme::Cores => " --cores",
             Scheme::Strangers => " --strangers",
+            Scheme::FirstSeconds => " --first-seconds",
         };
         println!("seed {seed} failed: {why}\n  quorate-sim{worlds} --seed {seed} --trace");
     }

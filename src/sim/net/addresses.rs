@@ -31,6 +31,8 @@ const CALLERS: u8 = 150;
 pub const KEEPERS: usize = 8;
 pub const ETCDS: usize = 16;
 pub const CONSULS: usize = 24;
+/// The one client of Consul's DNS door.
+pub const RESOLVER: usize = 48;
 
 /// The machine of stranger number `at`.
 pub fn stranger(at: usize) -> NodeId {
