@@ -7,7 +7,15 @@ use serde_json::Value;
 use crate::records::fields;
 
 /// Returns the worst status among the target's checks, and an output. The alias check itself (`own`) is ignored.
-pub fn judge(state: &State, own: (&str, &str), node: &str, service: &str) -> (&'static str, String) {
+///
+/// With ACLs the output does not quote the failing check, because readers of the alias may have no permission to read that check.
+pub fn judge(
+    state: &State,
+    own: (&str, &str),
+    node: &str,
+    service: &str,
+    has_acls: bool,
+) -> (&'static str, String) {
     if !service.is_empty() && state.service(node, service).is_none() {
         return (CRITICAL, format!("Service {service} could not be found on node {node}"));
     }
@@ -27,7 +35,11 @@ pub fn judge(state: &State, own: (&str, &str), node: &str, service: &str) -> (&'
         };
         let shown = fields(check.body);
         let name = shown.get("Name").and_then(Value::as_str).unwrap_or(check.id);
-        (status, output) = (found, format!("Aliased check {name:?} failing: {}", check.output));
+        status = found;
+        output = match has_acls {
+            true => format!("Aliased check on node {node} failing"),
+            false => format!("Aliased check {name:?} failing: {}", check.output),
+        };
         if status == CRITICAL {
             break;
         }

@@ -32,7 +32,7 @@ use quorate_state::RealmId;
 
 use self::plan::Plan;
 use self::watch::Watch;
-use crate::config::Config;
+use crate::config::{Config, Guard};
 use crate::context::Context;
 use crate::definitions::OUTPUT_MAX;
 use crate::inbox::ProbeResult;
@@ -175,7 +175,7 @@ impl Maintainer {
         }
         let changed = state.changed(Topic::Checks).max(state.changed(Topic::Services));
         if std::mem::replace(&mut self.aliases_at, changed) != changed {
-            self.judge_aliases(now, state, crowd);
+            self.judge_aliases(now, state, config, crowd);
         }
     }
 
@@ -299,12 +299,13 @@ impl Maintainer {
         Some((found.key, status, output))
     }
 
-    fn judge_aliases<S>(&mut self, now: Nanos, state: &State, crowd: &mut impl Crowd<S>) {
+    fn judge_aliases<S>(&mut self, now: Nanos, state: &State, config: &Config, crowd: &mut impl Crowd<S>) {
         let mut updates = Vec::new();
         for key in &self.aliases {
             let Some(watch) = self.watches.get_mut(key) else { continue };
             let Some((node, service)) = watch.plan.alias.clone() else { continue };
-            let (status, output) = alias::judge(state, names(key), &node, &service);
+            let (status, output) =
+                alias::judge(state, names(key), &node, &service, config.guard != Guard::Off);
             updates.extend(
                 watch.find(now, status, &output).map(|(status, output)| (key.clone(), status, output)),
             );

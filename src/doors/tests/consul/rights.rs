@@ -328,3 +328,14 @@ fn a_prepared_query_without_a_name_is_known_by_its_id_alone() {
     assert_eq!(pattern::built(), built, "no work is done for callers without the right");
     assert_eq!(stage.ask("root", "POST /v1/query", template).0, 200);
 }
+
+#[test]
+fn an_alias_check_does_not_quote_a_protected_check() {
+    let mut stage = Stage::new(r#"service "mine" { policy = "write" }"#);
+    assert_eq!(stage.ask("root", "PUT /v1/agent/check/fail/service:web?note=confidential", "").0, 200);
+    let service = r#"{"Name":"mine","Check":{"AliasService":"web"}}"#;
+    assert_eq!(stage.ask(TRIED, "PUT /v1/agent/service/register", service).0, 200);
+    let mut responses = (0..10).map(|_| stage.ask(TRIED, "GET /v1/agent/checks", "").1);
+    let checks = responses.find(|checks| checks.contains("failing")).expect("the alias mirrors the failure");
+    assert!(!checks.contains("confidential"), "{checks}");
+}
