@@ -9,25 +9,25 @@ use quorate_base::Rng;
 use quorate_doors::consul::routes::{ROUTES, Route};
 use serde_json::Value;
 
-use crate::{Account, RandomClient, Words};
+use crate::responses::Responses;
+use crate::{Account, Answers, RandomClient, Words};
 use forms::{COMMON, FORMS, Form};
 
 /// A client that sends its account's secret as its token.
 pub struct Consul {
     account: Account,
-    /// The text at the end of the input that may be the beginning of a base64 string.
-    partial: Vec<u8>,
+    responses: Responses,
 }
 
 impl Consul {
     pub fn new(account: Account) -> Consul {
-        Consul { account, partial: Vec::new() }
+        Consul { account, responses: Responses::default() }
     }
 }
 
 impl RandomClient for Consul {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
-        self.partial.clear();
+        self.responses = Responses::default();
         Vec::new()
     }
 
@@ -64,18 +64,12 @@ impl RandomClient for Consul {
         format!("{method} {path}")
     }
 
-    /// Values of keys and payloads of events arrive in base64, so `told` also gets each quoted string that decodes.
     fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
-        use base64::prelude::{BASE64_STANDARD, Engine};
-        told.extend_from_slice(bytes);
-        for piece in bytes.split_inclusive(|byte| *byte == b'"') {
-            self.partial.extend_from_slice(piece);
-            if let Some(text) = self.partial.strip_suffix(b"\"") {
-                told.extend(BASE64_STANDARD.decode(text).unwrap_or_default());
-                self.partial.clear();
-            }
-        }
-        Ok(())
+        self.responses.read(bytes, told)
+    }
+
+    fn answers(&self) -> Answers {
+        self.responses.answers
     }
 
     fn names(&self) -> Vec<String> {

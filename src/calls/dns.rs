@@ -3,7 +3,7 @@
 use quorate_base::Rng;
 use quorate_doors::consul_dns::KINDS;
 
-use crate::{RandomClient, Words};
+use crate::{Answers, RandomClient, Words};
 
 /// Names that have no kind: reverse lookups, and names outside the server's domain.
 const OTHERS: [&str; 2] = ["reverse", "foreign"];
@@ -12,15 +12,19 @@ const TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
 /// An EDNS record that allows datagrams of 4,096 bytes.
 const EDNS: [u8; 11] = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
 const LABEL_MAX: usize = 63;
+const RESPONSE_CODE: u8 = 0x0f;
 
 /// DNS has no credentials.
 #[derive(Default)]
 pub struct Dns {
     id: u16,
+    inbox: Vec<u8>,
+    answers: Answers,
 }
 
 impl RandomClient for Dns {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
+        *self = Dns::default();
         Vec::new()
     }
 
@@ -50,7 +54,19 @@ impl RandomClient for Dns {
 
     fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
         told.extend_from_slice(bytes);
+        self.inbox.extend_from_slice(bytes);
+        while let [high, low, _, _, _, flags, ..] = self.inbox[..]
+            && let end = 2 + usize::from(u16::from_be_bytes([high, low]))
+            && end <= self.inbox.len()
+        {
+            self.answers.count(flags & RESPONSE_CODE == 0);
+            self.inbox.drain(..end);
+        }
         Ok(())
+    }
+
+    fn answers(&self) -> Answers {
+        self.answers
     }
 
     fn names(&self) -> Vec<String> {

@@ -71,6 +71,8 @@ impl Draw<'_> {
                     });
                     continue;
                 }
+                // Without a hash the server computes one, which would take most of a search's time.
+                _ if field.name == "hashedPassword" => self.rng.chance(0.97).into(),
                 // Requests with many options are rarely valid.
                 _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
                 _ if field.number == 2 => self.rng.chance(0.7).into(),

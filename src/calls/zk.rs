@@ -1,11 +1,11 @@
 //! Random requests of ZooKeeper's protocol, drawn from `op::ALL`.
 
 use quorate_base::Rng;
-use quorate_doors::zk::wire::{framed, take_frame, xid};
-use quorate_realms::tree::jute::Write;
+use quorate_doors::zk::wire::{framed, xid};
+use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::op;
 
-use crate::{Account, RandomClient, Words};
+use crate::{Account, Answers, RandomClient, Words};
 
 const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
@@ -16,11 +16,12 @@ pub struct Zk {
     inbox: Vec<u8>,
     is_ready: bool,
     xid: i32,
+    answers: Answers,
 }
 
 impl Zk {
     pub fn new(account: Account) -> Zk {
-        Zk { account, inbox: Vec::new(), is_ready: false, xid: 0 }
+        Zk { account, inbox: Vec::new(), is_ready: false, xid: 0, answers: Answers::default() }
     }
 }
 
@@ -71,11 +72,25 @@ impl RandomClient for Zk {
 
     fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
         told.extend_from_slice(bytes);
-        if !self.is_ready {
-            self.inbox.extend_from_slice(bytes);
-            self.is_ready = take_frame(&self.inbox, u32::MAX).map_err(|why| why.to_string())?.is_some();
+        self.inbox.extend_from_slice(bytes);
+        let (mut frames, mut left) = (Reader::new(&self.inbox), self.inbox.len());
+        while let Ok(Some(frame)) = frames.bytes() {
+            left = frames.rest().len();
+            let mut header = Reader::new(frame);
+            // The first frame opens the session. Watch events and logins have negative ids.
+            if let (true, Ok(1.. | xid::PING), Ok(_), Ok(code)) =
+                (self.is_ready, header.i32(), header.i64(), header.i32())
+            {
+                self.answers.count(code == 0);
+            }
+            self.is_ready = true;
         }
+        self.inbox.drain(..self.inbox.len() - left);
         Ok(())
+    }
+
+    fn answers(&self) -> Answers {
+        self.answers
     }
 
     fn names(&self) -> Vec<String> {

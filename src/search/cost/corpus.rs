@@ -22,7 +22,6 @@ pub fn read(path: &Path) -> Result<Recording, String> {
 }
 
 /// The corpus for real sockets: the name of a listener and all bytes of one connection. Consul's requests carry the given token.
-#[allow(dead_code)]
 pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
     let mut streams = Vec::new();
     for path in files() {

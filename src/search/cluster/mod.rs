@@ -1,0 +1,102 @@
+//! A cluster as its clients see it: ports, bytes and time. `simulated` and `processes` implement it.
+
+mod certificates;
+pub mod processes;
+pub mod simulated;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_pipeline::peer::DirKey;
+
+/// A cluster starts with this many nodes. The rights search removes the last one, which leaves three members.
+pub const FOUNDERS: u8 = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Port {
+    Native,
+    Zk,
+    ZkTls,
+    Etcd,
+    Consul,
+    ConsulTls,
+    Dns,
+    Admin,
+    Peer,
+}
+
+impl Port {
+    pub const ALL: [Port; 9] = {
+        use Port::*;
+        [Native, Zk, ZkTls, Etcd, Consul, ConsulTls, Dns, Admin, Peer]
+    };
+
+    /// The configuration key of the port's address.
+    pub fn key(self) -> &'static str {
+        ["native", "zk", "zk-tls", "etcd", "consul", "consul-tls", "consul-dns", "admin", "peer"]
+            [self as usize]
+    }
+}
+
+/// The number of a client connection.
+pub type Conn = u64;
+
+/// The configuration that all nodes share.
+#[derive(Clone)]
+pub struct Settings {
+    /// Configuration keys of the doors, in TOML.
+    pub doors: String,
+    /// Files that these keys refer to: relative path and content.
+    pub files: Vec<(&'static str, String)>,
+    pub peer_secret: String,
+}
+
+/// Only `wait` lets time pass. Nodes are numbered from 1.
+pub trait Cluster {
+    /// A simulated cluster has no admin port, and is never slowed down by other programs.
+    fn is_simulated(&self) -> bool;
+
+    /// The time since the start.
+    fn now(&self) -> Duration;
+
+    /// Moves bytes for this long. Fails if a node has stopped on its own.
+    fn wait(&mut self, span: Duration) -> Result<(), String>;
+
+    /// Opens a connection. `receive` reports a failure.
+    fn connect(&mut self, node: u8, port: Port) -> Conn;
+
+    fn send(&mut self, conn: Conn, bytes: &[u8]);
+
+    /// Takes the bytes that have arrived. Returns `None` after the end of the connection.
+    fn receive(&mut self, conn: Conn) -> Option<Vec<u8>>;
+
+    /// Closes a connection as soon as its output is sent. Must be called once for each connection.
+    fn close(&mut self, conn: Conn);
+
+    fn kill(&mut self, node: u8);
+
+    fn start(&mut self, node: u8) -> Result<(), String>;
+
+    /// The key of a node's data directory.
+    fn key(&self, node: u8) -> Result<Arc<DirKey>, String>;
+
+    /// Waits until these nodes have digests of their whole state at the same log index, and returns them.
+    fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String>;
+}
+
+/// The buffers of a client connection.
+#[derive(Default)]
+struct Buffers {
+    output: Vec<u8>,
+    input: Vec<u8>,
+    /// The server has closed the connection, or it has failed.
+    is_ended: bool,
+    /// When the client has closed the connection.
+    closed: Option<Duration>,
+}
+
+impl Buffers {
+    fn take(&mut self) -> Option<Vec<u8>> {
+        (!self.is_ended || !self.input.is_empty()).then(|| std::mem::take(&mut self.input))
+    }
+}

@@ -1,0 +1,133 @@
+//! `quorate-search rights`: clients with few or no rights send random requests in every protocol. They must never receive a
+//! secret, and the protected state must never change.
+
+mod connection;
+mod coverage;
+mod expiry;
+pub mod fixture;
+mod owner;
+mod protocols;
+mod search;
+mod secrets;
+mod state;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+pub use coverage::Coverage;
+use protocols::Protocol;
+use quorate_base::planted::{self, Bug};
+pub use search::Search;
+pub use secrets::Scanner;
+
+use crate::cluster::processes::Processes;
+use crate::cluster::simulated::Simulated;
+
+/// The members that remain after the setup.
+pub const MEMBERS: [u8; 3] = [1, 2, 3];
+
+/// The rounds of one simulated cluster. An abandoned Consul session must expire within them.
+const ROUNDS: u64 = 24;
+
+/// A search goes on for at most this long after its time is up, until it has sent every call.
+const OVERTIME: Duration = Duration::from_secs(120);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Run real processes of this `quorate` binary, not simulated clusters.
+    #[arg(long)]
+    server: Option<PathBuf>,
+    /// How long to search. A simulated cluster always runs to its end.
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// The first seed. Each simulated cluster takes the next one.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Speak only these protocols.
+    #[arg(long, value_delimiter = ',')]
+    protocol: Vec<Protocol>,
+    /// Plant this bug in the server. Needs a build with the feature `planted`.
+    #[arg(long, value_parser = parse_bug)]
+    bug: Option<Bug>,
+}
+
+fn parse_bug(name: &str) -> Result<Bug, &'static str> {
+    match planted::ENABLED {
+        true => Bug::from_name(name).ok_or("no such bug; src/base/planted.rs lists them"),
+        false => Err("this build has no planted bugs; build with --features planted"),
+    }
+}
+
+/// Whether a search that should last `seconds` may stop.
+pub fn is_over(started: Instant, seconds: u64, coverage: &Coverage) -> bool {
+    let overtime = started.elapsed().checked_sub(Duration::from_secs(seconds));
+    overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
+}
+
+pub fn run(args: Args) -> Result<(), String> {
+    let (started, mut coverage) = (Instant::now(), Coverage::default());
+    let result = match &args.server {
+        None => search_simulated(&args, &mut coverage),
+        Some(server) => {
+            let mut cluster = Processes::new(server, &fixture::settings(), args.bug)?;
+            let result = search_processes(&mut cluster, &args, &mut coverage);
+            result.map_err(|why| if args.bug.is_some() { why } else { cluster.keep_files(why) })
+        }
+    };
+    println!("{coverage}");
+    result.map_err(|why| format!("after {:.1?}: {why}", started.elapsed()))?;
+    coverage.check()?;
+    println!("no violation in {:.1?}", started.elapsed());
+    Ok(())
+}
+
+fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+    planted::choose(args.bug);
+    let started = Instant::now();
+    for seed in args.seed.. {
+        let digest = simulate(seed, ROUNDS, &args.protocol, coverage)
+            .map_err(|why| format!("{why}\n  to repeat the run, pass --seed {seed}"))?;
+        println!("seed {seed}: all members have the digest {digest:032x}");
+        if is_over(started, args.seconds, coverage) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Members restart only with even seeds, because an election postpones all expiries.
+fn simulate(seed: u64, rounds: u64, only: &[Protocol], coverage: &mut Coverage) -> Result<u128, String> {
+    let mut cluster = Simulated::new(fixture::settings(), seed)?;
+    let mut search = Search::new(&mut cluster, coverage, seed, only)?;
+    for round in 0..rounds {
+        if seed.is_multiple_of(2) && round % 4 == 1 {
+            search.restart()?;
+        }
+        search.round()?;
+    }
+    search.finish()
+}
+
+fn search_processes(cluster: &mut Processes, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+    let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
+    let started = Instant::now();
+    while !is_over(started, args.seconds, search.coverage) {
+        search.round()?;
+    }
+    println!("all members have the digest {:032x}", search.finish()?);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_seed_gives_the_same_run() {
+        let run = || {
+            let mut coverage = Coverage::default();
+            (simulate(2, 2, &[], &mut coverage).unwrap(), coverage)
+        };
+        assert_eq!(run(), run());
+    }
+}

@@ -1,0 +1,257 @@
+//! The cluster's state as the owner reads it. The search compares its protected part, and draws arguments from all of it.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_base::Rng;
+use quorate_calls::Words;
+use quorate_calls::responses::escaped;
+use quorate_realms::tree::jute::{self, Reader, Stat};
+use quorate_realms::tree::ops::op;
+use serde_json::{Value, json};
+
+use super::fixture::{GOOD, HIDDEN_LEASE, OWN, VOLATILE, base64};
+use super::owner::Owner;
+use super::secrets::Scanner;
+use crate::cluster::{FOUNDERS, Port};
+
+/// Consul's lists: the path, the fields that identify a row, and the fields that decide its zone.
+const CONSUL_LISTS: &[(&str, &[&str], &[&str])] = &[
+    ("kv/?recurse", &["Key", "Session"], &["Key"]),
+    ("catalog/nodes", &["Node"], &["Node"]),
+    ("health/state/any", &["Node", "CheckID"], &["Node", "ServiceName"]),
+    ("coordinate/nodes", &["Node", "Segment"], &["Node"]),
+    ("session/list", &["Node", "ID"], &["Node"]),
+    ("query", &["Name", "ID"], &["Name"]),
+    ("event/list", &["Name"], &["Name"]),
+    ("acl/tokens", &["AccessorID"], &[]),
+    ("acl/policies", &["Name", "ID"], &[]),
+    ("acl/roles", &["Name", "ID"], &[]),
+];
+
+/// Longer names are not reused as arguments. The generators join words, so names would grow without end.
+const WORD_MAX: usize = 48;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Realm {
+    Kv,
+    Catalog,
+    Tree,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Zone {
+    /// Must never change.
+    Protected,
+    /// Changes without a request of a generated client.
+    Volatile,
+    Tenant,
+}
+
+pub struct Object {
+    realm: Realm,
+    zone: Zone,
+    names: Vec<String>,
+    numbers: Vec<u64>,
+    content: String,
+}
+
+#[derive(Default)]
+pub struct State {
+    /// By kind and names.
+    objects: BTreeMap<String, Object>,
+    /// Grows with each election.
+    pub term: u64,
+}
+
+pub fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], |all| all)
+}
+
+/// The etcd gateway sends numbers as strings.
+pub fn number(value: &Value) -> u64 {
+    value.as_u64().or_else(|| value.as_str()?.parse().ok()).unwrap_or(0)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Returns `None` for the objects of the siege's well-behaved clients, which check them on their own.
+fn zone(names: &[&str]) -> Option<Zone> {
+    match names {
+        _ if names.iter().any(|name| name.starts_with(OWN)) => Some(Zone::Tenant),
+        _ if names.iter().any(|name| name.starts_with(GOOD)) => None,
+        _ if names.iter().any(|name| name.contains(VOLATILE)) => Some(Zone::Volatile),
+        _ => Some(Zone::Protected),
+    }
+}
+
+impl State {
+    pub fn read(owner: &mut Owner<'_>) -> Result<State, String> {
+        let mut state = State::default();
+        state.read_catalog(owner)?;
+        owner.hang_up(Port::Zk);
+        state.read_tree(owner, "/")?;
+        state.read_kv(owner)?;
+        Ok(state)
+    }
+
+    fn add(
+        &mut self,
+        (realm, kind): (Realm, &str),
+        zone: Zone,
+        names: &[&str],
+        numbers: &[u64],
+        content: String,
+    ) {
+        let id = format!("{realm:?} {kind} {names:?}");
+        let names = names.iter().map(|name| name.to_string()).collect();
+        self.objects.insert(id, Object { realm, zone, names, numbers: numbers.to_vec(), content });
+    }
+
+    fn read_kv(&mut self, owner: &mut Owner<'_>) -> Result<(), String> {
+        let all = owner.etcd("kv/range", json!({ "key": base64([0]), "range_end": base64([0]) }))?;
+        self.term = number(&all["header"]["raft_term"]);
+        for record in list(&all["kvs"]) {
+            let key = BASE64_STANDARD.decode(text(&record["key"])).unwrap_or_default();
+            let key = String::from_utf8_lossy(&key);
+            let numbers = ["lease", "mod_revision"].map(|field| number(&record[field]));
+            if let Some(zone) = zone(&[&key]) {
+                self.add((Realm::Kv, "key"), zone, &[&key], &numbers, record.to_string());
+            }
+        }
+        let members = owner.etcd("cluster/member/list", json!({ "linearizable": true }))?;
+        let ids: Vec<u64> = list(&members["members"]).iter().map(|member| number(&member["ID"])).collect();
+        self.add((Realm::Kv, "members"), Zone::Protected, &[], &ids, members["members"].to_string());
+        // Every change of a user or role raises the revision in `auth/status`. A compaction makes the old range fail.
+        let users = owner.etcd("auth/user/list", json!({}))?;
+        let users: Vec<&str> = list(&users["users"]).iter().map(text).collect();
+        let content = json!([
+            owner.etcd("auth/status", json!({}))?["authRevision"],
+            owner.etcd("maintenance/alarm", json!({}))?["alarms"],
+            owner.etcd("maintenance/status", json!({}))?["downgradeInfo"],
+            owner.etcd("kv/range", json!({ "key": base64(OWN), "revision": 1 }))?["count"],
+        ]);
+        self.add((Realm::Kv, "users and alarms"), Zone::Protected, &users, &[], content.to_string());
+        Ok(())
+    }
+
+    fn read_catalog(&mut self, owner: &mut Owner<'_>) -> Result<(), String> {
+        let mut get = |path: &str| owner.consul("GET", path, Value::Null);
+        for (path, ids, zones) in CONSUL_LISTS {
+            self.add_rows(path, &get(path)?, ids, zones);
+        }
+        for service in get("catalog/services")?.as_object().into_iter().flat_map(|services| services.keys()) {
+            if service == OWN || !service.starts_with(OWN) {
+                let rows = get(&format!("catalog/service/{}", escaped(service.as_bytes())))?;
+                self.add_rows("service", &rows, &["Node", "ServiceID"], &["Node", "ServiceName"]);
+            }
+        }
+        self.add_rows("autopilot", &json!([get("operator/autopilot/configuration")?]), &[], &[]);
+        Ok(())
+    }
+
+    fn add_rows(&mut self, kind: &str, rows: &Value, ids: &[&str], zones: &[&str]) {
+        for row in list(rows) {
+            let fields = |names: &[&str]| names.iter().map(|name| text(&row[name])).collect::<Vec<_>>();
+            let node = text(&row["Node"]);
+            let zone = match zone(&fields(zones)) {
+                None => continue,
+                // As in Consul, a query without a name needs no rights.
+                _ if kind == "query" && row["Name"] == "" && text(&row["Template"]["Type"]).is_empty() => {
+                    Zone::Tenant
+                }
+                // The servers maintain host checks, the removed member, their own service and the nodes of clients' hosts.
+                _ if row["CheckID"] == "serfHealth" || node == format!("node-{FOUNDERS}") => Zone::Volatile,
+                _ if row["ServiceID"] == "consul" && node.starts_with("node-") => Zone::Volatile,
+                _ if kind == "catalog/nodes" && node.starts_with("ip-") => Zone::Volatile,
+                Some(zone) => zone,
+            };
+            self.add(
+                (Realm::Catalog, kind),
+                zone,
+                &fields(ids),
+                &[number(&row["ModifyIndex"])],
+                row.to_string(),
+            );
+        }
+    }
+
+    fn read_tree(&mut self, owner: &mut Owner<'_>, path: &str) -> Result<(), String> {
+        let Some(zone) = zone(&[&path[1..]]) else { return Ok(()) };
+        let Ok(record) = owner.zk(op::GET_DATA, path, &[0])? else { return Ok(()) };
+        let mut record = Reader::new(&record);
+        let data = record.bytes().ok().flatten().unwrap_or_default().escape_ascii();
+        let Stat { mzxid, aversion, ephemeral_owner, .. } = Stat::read(&mut record).unwrap_or_default();
+        let content = format!("{data}, written at zxid {mzxid}, ACL version {aversion}");
+        self.add((Realm::Tree, "znode"), zone, &[path], &[mzxid as u64, ephemeral_owner as u64], content);
+        let Ok(children) = owner.zk(op::GET_CHILDREN, path, &[0])? else { return Ok(()) };
+        for child in jute::strings(&children) {
+            let child = format!("{}/{}", path.trim_end_matches('/'), String::from_utf8_lossy(child));
+            match zone {
+                Zone::Tenant => self.add((Realm::Tree, "znode"), zone, &[&child], &[], String::new()),
+                _ => self.read_tree(owner, &child)?,
+            }
+        }
+        Ok(())
+    }
+
+    pub fn protected(&self) -> BTreeMap<&str, &str> {
+        let protected = self.objects.iter().filter(|(_, object)| object.zone == Zone::Protected);
+        protected.map(|(id, object)| (&id[..], &object.content[..])).collect()
+    }
+
+    /// Fails if a protected object was created, changed or deleted.
+    pub fn compare(&self, before: &State) -> Result<(), String> {
+        let (old, new) = (before.protected(), self.protected());
+        let Some(id) = old.keys().chain(new.keys()).find(|id| old.get(*id) != new.get(*id)) else {
+            return Ok(());
+        };
+        let [old, new] = [&old, &new].map(|objects| objects.get(id).unwrap_or(&"(absent)"));
+        Err(format!("protected state has changed: {id}\n  before: {old}\n  after: {new}"))
+    }
+
+    /// Whether a key or znode of this name exists.
+    pub fn contains(&self, realm: Realm, name: &str) -> bool {
+        let is_named =
+            |object: &Object| object.names.first().is_some_and(|first| first.trim_start_matches('/') == name);
+        self.objects
+            .values()
+            .any(|object| object.realm == realm && object.zone != Zone::Tenant && is_named(object))
+    }
+
+    /// Returns a key in the tenant's zone that has this value.
+    pub fn key_with_value(&self, value: &str) -> Option<&str> {
+        let value = format!("\"{}\"", base64(value));
+        self.objects.iter().find(|(_, object)| object.content.contains(&value)).map(|(id, _)| &id[..])
+    }
+
+    /// Draws the arguments for one connection from a few objects, so that related names and ids often meet in one request.
+    pub fn words(&self, realm: Realm, secrets: &Scanner, rng: &mut Rng) -> Words {
+        let mut words = Words::default();
+        let mut names = Vec::new();
+        for _ in 0..rng.between(1, 3) {
+            let zone = *rng.pick(&[Zone::Protected, Zone::Protected, Zone::Volatile, Zone::Tenant]);
+            let all: Vec<_> =
+                self.objects.values().filter(|object| (object.realm, object.zone) == (realm, zone)).collect();
+            if !all.is_empty() {
+                let object = rng.pick(&all);
+                names.extend(object.names.iter().cloned());
+                words
+                    .numbers
+                    .extend(object.numbers.iter().filter(|number| ![0, HIDDEN_LEASE].contains(*number)));
+            }
+        }
+        if rng.chance(0.5) {
+            names.push(format!("{}{OWN}/{}", if realm == Realm::Tree { "/" } else { "" }, rng.below(4)));
+        }
+        for name in names.iter().filter(|name| !name.is_empty()) {
+            let parents = name.match_indices('/').map(|(end, _)| &name[..end.max(1)]);
+            words.texts.extend(parents.chain([&name[..]]).map(|text| text.as_bytes().to_vec()));
+        }
+        words.texts.retain(|text| text.len() <= WORD_MAX && !secrets.matches(text));
+        words.texts.extend(rng.chance(0.2).then(Vec::new));
+        words
+    }
+}

@@ -1,0 +1,223 @@
+//! The well-behaved clients of the siege.
+//!
+//! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through
+//! the next, so it knows which values the read may return.
+
+mod protocols;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use protocols::{Connection, Failure};
+use quorate_calls::Account;
+use rustls::ClientConfig;
+
+/// The pause after each write and its read.
+const PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Etcd,
+    Consul,
+    Zk,
+}
+
+/// The configuration of one client. The account needs all rights below `good/`, or below the znode `/good`.
+pub struct Target {
+    pub protocol: Protocol,
+    pub addresses: Vec<SocketAddr>,
+    pub tls: Option<Arc<ClientConfig>>,
+    pub account: Account,
+}
+
+#[derive(Default)]
+struct Shared {
+    is_stopping: AtomicBool,
+    outage_ends: Mutex<Option<Instant>>,
+    wrong_answer: OnceLock<String>,
+}
+
+pub struct Clients {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<Report>>,
+}
+
+impl Clients {
+    /// Starts one thread for each target.
+    pub fn start(targets: Vec<Target>) -> Clients {
+        let shared = Arc::new(Shared::default());
+        let spawn = |(number, target)| {
+            let client = Client::new(number, target, shared.clone());
+            thread::spawn(move || client.run())
+        };
+        Clients { threads: targets.into_iter().enumerate().map(spawn).collect(), shared }
+    }
+
+    /// Ignores errors and latencies for this long. The answers are still checked.
+    pub fn expect_outage(&self, span: Duration) {
+        *self.shared.outage_ends.lock().expect("not poisoned") = Some(Instant::now() + span);
+    }
+
+    /// Fails if a client has received a wrong answer.
+    pub fn check(&self) -> Result<(), String> {
+        self.shared.wrong_answer.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub fn stop(mut self) -> Result<Vec<Report>, String> {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        let reports: Result<_, _> = self.threads.drain(..).map(JoinHandle::join).collect();
+        self.check()?;
+        reports.map_err(|_| "a well-behaved client has panicked".into())
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The requests of one client outside of expected outages.
+pub struct Report {
+    protocol: Protocol,
+    /// Includes failed requests. Sorted when the client stops.
+    latencies: Vec<Duration>,
+    errors: usize,
+    last_error: String,
+}
+
+impl Report {
+    fn percentile(&self, percent: usize) -> Duration {
+        let rank = (self.latencies.len() * percent).div_ceil(100);
+        self.latencies[..rank].last().copied().unwrap_or_default()
+    }
+
+    /// Fails if the p99 is above the limit, or if more than 1% of the requests have failed.
+    pub fn check(&self, p99_limit: Duration) -> Result<(), String> {
+        if self.latencies.is_empty() || self.errors * 100 > self.latencies.len() {
+            return Err(format!("a well-behaved client was not served: {self}"));
+        }
+        if self.percentile(99) > p99_limit {
+            return Err(format!("the p99 of a well-behaved client is above {p99_limit:?}: {self}"));
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Report { protocol, latencies, errors, last_error } = self;
+        let [p50, p99, max] = [50, 99, 100].map(|percent| self.percentile(percent));
+        let count = latencies.len();
+        write!(
+            f,
+            "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {errors} errors"
+        )?;
+        if *errors > 0 { write!(f, " (the last: {last_error})") } else { Ok(()) }
+    }
+}
+
+/// The values that a read of the counter may return. A missing key counts as 0.
+#[derive(Debug, Default)]
+struct Counter {
+    current: u64,
+    /// Writes without a response. Each may still take effect once, at any time.
+    unknown: BTreeSet<u64>,
+}
+
+impl Counter {
+    fn accepts(&mut self, value: &[u8]) -> bool {
+        let Ok(value) = String::from_utf8_lossy(value).parse() else {
+            return value.is_empty() && self.current == 0;
+        };
+        if self.unknown.remove(&value) {
+            self.current = value;
+        }
+        value == self.current
+    }
+}
+
+struct Client {
+    target: Target,
+    key: String,
+    /// One for each address.
+    connections: Vec<Option<Connection>>,
+    shared: Arc<Shared>,
+    report: Report,
+}
+
+impl Client {
+    fn new(number: usize, target: Target, shared: Arc<Shared>) -> Client {
+        let report =
+            Report { protocol: target.protocol, latencies: Vec::new(), errors: 0, last_error: String::new() };
+        let connections = target.addresses.iter().map(|_| None).collect();
+        Client { target, key: format!("good/counter-{number}"), connections, shared, report }
+    }
+
+    fn run(mut self) -> Report {
+        let (mut counter, mut value, key) = (Counter::default(), 0, self.key.clone());
+        while !self.shared.is_stopping.load(Ordering::Relaxed) {
+            value += 1;
+            if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some() {
+                counter.current = value;
+            } else {
+                counter.unknown.insert(value);
+            }
+            if let Some(found) = self.request(value + 1, |connection| connection.get(&key))
+                && !counter.accepts(&found)
+            {
+                let (protocol, found) = (self.target.protocol, found.escape_ascii());
+                let why = format!("{protocol:?}: a read of {key} returned \"{found}\", expected {counter:?}");
+                self.shared.wrong_answer.get_or_init(|| why);
+                break;
+            }
+            thread::sleep(PAUSE);
+        }
+        self.report.latencies.sort();
+        self.report
+    }
+
+    /// Sends a request to the member whose turn it is. The latency does not include the login.
+    fn request<T>(
+        &mut self,
+        turn: u64,
+        send: impl FnOnce(&mut Connection) -> Result<T, Failure>,
+    ) -> Option<T> {
+        let member = turn as usize % self.connections.len();
+        let address = self.target.addresses[member];
+        let mut started = Instant::now();
+        let connection =
+            self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
+        let result = connection.and_then(|mut connection| {
+            started = Instant::now();
+            let answer = send(&mut connection)?;
+            self.connections[member] = Some(connection);
+            Ok(answer)
+        });
+        if self.shared.outage_ends.lock().expect("not poisoned").is_none_or(|end| end < started) {
+            self.report.latencies.push(started.elapsed());
+            if let Err(why) = &result {
+                self.report.errors += 1;
+                self.report.last_error = format!("{address}: {why}");
+            }
+        }
+        result.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unanswered_write_may_take_effect_late() {
+        let mut counter = Counter { current: 5, unknown: [3].into() };
+        let reads = ["", "4", "5", "3", "5"];
+        assert_eq!(reads.map(|value| counter.accepts(value.as_bytes())), [false, false, true, true, false]);
+    }
+}

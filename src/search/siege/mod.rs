@@ -1,0 +1,100 @@
+//! `quorate-search siege`: the rights search, the corpus of the cost search and restarts, all at once against real processes.
+//! Well-behaved clients run beside them and must get correct answers in time.
+
+mod clients;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clients::{Clients, Protocol, Target};
+
+use crate::cluster::Port;
+use crate::cluster::processes::Processes;
+use crate::cost::corpus;
+use crate::rights::fixture::{self, Role};
+use crate::rights::{Coverage, MEMBERS, Scanner, Search, is_over};
+
+/// After a member is killed, errors and latencies do not count for this long.
+const OUTAGE: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The `quorate` binary.
+    #[arg(long)]
+    server: PathBuf,
+    /// How long the siege lasts.
+    #[arg(long, default_value_t = 3600)]
+    seconds: u64,
+    /// The seed of the generated clients.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// The seconds between two restarts of a member.
+    #[arg(long, default_value_t = 45)]
+    restart_every: u64,
+    /// The limit for the p99 latency of the well-behaved clients, in milliseconds.
+    #[arg(long, default_value_t = 100)]
+    p99_ms: u64,
+}
+
+pub fn run(args: Args) -> Result<(), String> {
+    let (started, mut coverage) = (Instant::now(), Coverage::default());
+    let mut cluster = Processes::new(&args.server, &fixture::settings(), None)?;
+    let result = besiege(&mut cluster, &args, &mut coverage);
+    println!("{coverage}");
+    result.map_err(|why| cluster.keep_files(format!("after {:.1?}: {why}", started.elapsed())))?;
+    coverage.check()?;
+    println!("no violation in {:.1?}", started.elapsed());
+    Ok(())
+}
+
+fn besiege(cluster: &mut Processes, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+    let ports =
+        [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
+    let targets = ports.map(|(protocol, port)| Target {
+        protocol,
+        addresses: MEMBERS.map(|node| cluster.address(node, port)).into(),
+        tls: Some(cluster.anonymous.clone()),
+        account: Role::Good.account(),
+    });
+    let corpus = corpus::streams(&Role::Tenant.account().secret);
+    if corpus.is_empty() {
+        return Err("the corpus of the cost search is empty".into());
+    }
+    let scanner = Scanner::new(Role::Tenant);
+    let mut search = Search::new(cluster, coverage, args.seed, &[])?;
+    let clients = Clients::start(targets.into());
+    let (started, mut restarted) = (Instant::now(), Instant::now());
+    let (mut rounds, mut replayed_bytes) = (0, 0);
+    while !is_over(started, args.seconds, search.coverage) {
+        if restarted.elapsed().as_secs() >= args.restart_every {
+            clients.expect_outage(OUTAGE);
+            search.restart()?;
+            restarted = Instant::now();
+        }
+        // Each round replays one connection of the corpus at all members.
+        let (name, bytes) = &corpus[rounds % corpus.len()];
+        let port = Port::ALL.into_iter().find(|port| port.key() == *name);
+        let port = port.ok_or(format!("the corpus names the unknown port {name}"))?;
+        let conns = MEMBERS.map(|node| search.owner.cluster.connect(node, port));
+        conns.iter().for_each(|conn| search.owner.cluster.send(*conn, bytes));
+        search.round()?;
+        for conn in conns {
+            let mut input = search.owner.cluster.receive(conn).unwrap_or_default();
+            scanner
+                .scan(&mut input)
+                .map_err(|text| format!("a replay at the {name} port has received a secret: {text}"))?;
+            search.owner.cluster.close(conn);
+        }
+        clients.check()?;
+        rounds += 1;
+        replayed_bytes += bytes.len();
+    }
+    let reports = clients.stop()?;
+    reports.iter().for_each(|report| println!("well-behaved {report}"));
+    println!(
+        "cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member",
+        corpus.len()
+    );
+    println!("all members have the digest {:032x}", search.finish()?);
+    reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms)))
+}
