@@ -12,7 +12,7 @@ use super::program::{Call, Step};
 use super::recording::{Event, Recording};
 
 /// The limits of one step: bytes sent, and new connections (the default limit for one address).
-const STEP_BYTES: usize = 4 << 20;
+const STEP_BYTES: usize = 2 << 20;
 const CONNECTIONS_MAX: usize = 1000;
 /// An execution ends when its turns have taken this long in total.
 const BUDGET: Duration = Duration::from_millis(400);
@@ -48,6 +48,8 @@ pub struct Cost {
     /// The bytes of state before the step, and the records that the step added.
     pub stored: u64,
     pub added: u64,
+    /// The requests that got no response although their connection is still open.
+    pub pending: usize,
     /// The beginning of the first request.
     pub sample: Vec<u8>,
 }
@@ -130,7 +132,8 @@ impl Execution {
         let known = self.clients.remove(&protocol).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = known.unwrap_or_else(|| self.connect(protocol));
         let (mut events, mut pipelined) = (Vec::new(), Vec::new());
-        for nth in 0..if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times } {
+        let times = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
+        for nth in 0..times {
             if call.is_spread && protocol != Protocol::Dns {
                 (slot, client) = self.connect(protocol);
             }
@@ -152,7 +155,13 @@ impl Execution {
         }
         events.into_iter().for_each(|event| self.play(event));
         self.send(slot, pipelined);
+        let before = self.node.output_bytes;
         self.play(Event::Run { millis: 0 });
+        if self.node.is_open(slot)
+            && (call.is_spread || !matches!(protocol, Protocol::Consul | Protocol::Gateway))
+        {
+            cost.pending = times.saturating_sub(self.node.output_bytes - before);
+        }
         self.note_id(slot);
         // A waiting HTTP/1.1 request blocks its connection, so the next step opens another.
         if !matches!(protocol, Protocol::Consul | Protocol::Gateway) {

@@ -67,7 +67,7 @@ impl Protocol {
     pub fn writer(self) -> Protocol {
         match self {
             Protocol::Dns => Protocol::Consul,
-            Protocol::Http2 => Protocol::Etcd,
+
             other => other,
         }
     }

@@ -23,7 +23,7 @@ use super::fixture::{self, Protocol};
 use super::recording::Event;
 
 /// The bytes that arrive between two turns of the edge, and the size of one receive buffer.
-const ROUND_BYTES: usize = 64 << 10;
+pub const ROUND_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 8 << 10;
 /// The bytes of a round that an event without content takes up.
 const EVENT_BYTES: usize = 512;

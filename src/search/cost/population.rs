@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::Rng;
 
 use super::execution::{Cost, nominal_time};
-use super::program::{Program, Step};
+use super::program::{FEW, Program, Step};
 
 /// A score must improve by this factor, which is more than the usual noise.
 const PROGRESS: f64 = 1.25;
@@ -27,7 +27,7 @@ const GOALS: [(Goal, &str); 5] = [
     (Goal::PerByteSent, "ns per byte sent or received"),
     (Goal::PerByteStored, "ns per call and byte stored earlier"),
     (Goal::Uncounted, "CPU time as a multiple of the counted work"),
-    (Goal::Records, "records stored"),
+    (Goal::Records, "records stored and requests pending"),
 ];
 
 impl Goal {
@@ -39,7 +39,7 @@ impl Goal {
             Goal::PerByteSent => nanos / (cost.sent + cost.received + 1000) as f64,
             Goal::PerByteStored => nanos / times as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
             Goal::Uncounted => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
-            Goal::Records => cost.added as f64,
+            Goal::Records => cost.added as f64 + cost.pending as f64,
         }
     }
 }
@@ -47,6 +47,8 @@ impl Goal {
 struct Elite {
     name: String,
     score: f64,
+    /// The score, reduced by the time that the earlier steps take. Steps that do not contribute die out.
+    fitness: f64,
     program: Program,
 }
 
@@ -61,19 +63,28 @@ pub struct Population {
 
 impl Population {
     /// Keeps `step`, with the steps before it, for each goal where it beats the best program so far.
-    pub fn offer(&mut self, is_guarded: bool, before: &[Step], step: &Step, cost: &Cost) {
+    pub fn offer(
+        &mut self,
+        is_guarded: bool,
+        before: &[Step],
+        time_before: Duration,
+        step: &Step,
+        cost: &Cost,
+    ) {
         let (times, is_long) = match step {
             Step::Call(call) => (call.times, call.has_long_text()),
             _ => (1, false),
         };
         let count = self.places.len();
         let place =
-            *self.places.entry((cost.name.clone(), [is_guarded, times > 1, is_long])).or_insert(count);
+            *self.places.entry((cost.name.clone(), [is_guarded, times > FEW, is_long])).or_insert(count);
         for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
             let score = goal.score(cost, times);
-            if elites.get(place).is_none_or(|best| score > best.score * PROGRESS) {
+            let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
+            if elites.get(place).is_none_or(|best| fitness > best.fitness * PROGRESS) {
                 let steps = before.iter().chain([step]).cloned().collect();
-                let elite = Elite { name: cost.name.clone(), score, program: Program { is_guarded, steps } };
+                let elite =
+                    Elite { name: cost.name.clone(), score, fitness, program: Program { is_guarded, steps } };
                 if place == count { elites.push(elite) } else { elites[place] = elite }
             }
         }
@@ -81,9 +92,17 @@ impl Population {
 
     /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
     pub fn select(&self, rng: &mut Rng) -> (String, Program) {
-        let elites = rng.pick(&self.elites);
+        self.tournament(rng.pick::<Vec<Elite>>(&self.elites), rng)
+    }
+
+    /// Selects a program that builds a large state.
+    pub fn select_builder(&self, rng: &mut Rng) -> (String, Program) {
+        self.tournament(&self.elites[Goal::Records as usize], rng)
+    }
+
+    fn tournament(&self, elites: &[Elite], rng: &mut Rng) -> (String, Program) {
         let merit = |elite: &Elite| {
-            elite.score / (0.1 + self.spent.get(&elite.name).map_or(0.0, Duration::as_secs_f64)).powi(2)
+            elite.fitness.sqrt() / (0.1 + self.spent.get(&elite.name).map_or(0.0, Duration::as_secs_f64))
         };
         let entrants = (0..elites.len().min(2 << rng.below(5))).map(|_| rng.pick(elites));
         let winner = entrants.max_by(|a, b| merit(a).total_cmp(&merit(b)));
@@ -106,7 +125,8 @@ impl Population {
             sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
             let mut seen = std::collections::BTreeSet::new();
             for elite in sorted.into_iter().filter(|elite| seen.insert(&elite.name)).take(5) {
-                println!("{:12.1}  {}", elite.score, elite.name);
+                let guard = if elite.program.is_guarded { " (with access control)" } else { "" };
+                println!("{:12.1}  {}{guard}", elite.score, elite.name);
             }
         }
     }

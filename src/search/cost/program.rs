@@ -7,6 +7,8 @@ use quorate_calls::{COUNTER, Words};
 
 use super::fixture::{LEASE, Protocol};
 
+/// Enough repetitions to show whether each of them adds to the state.
+pub const FEW: usize = 3;
 const STEPS_MAX: usize = 5;
 const TIMES_MAX: usize = 30_000;
 const WIDTH_MAX: usize = 30_000;
@@ -125,6 +127,15 @@ impl Call {
 }
 
 impl Step {
+    /// The same call with other arguments.
+    pub fn variant(&self, rng: &mut Rng) -> Option<Step> {
+        let Step::Call(model) = self else { return None };
+        let Step::Call(other) = Step::random(model.protocol, rng) else { return None };
+        let mut call = Call { protocol: model.protocol, seed: model.seed, ..other };
+        call.redraw(rng);
+        Some(Step::Call(call))
+    }
+
     /// A step that is cheap unless the state makes it expensive.
     pub fn random(protocol: Protocol, rng: &mut Rng) -> Step {
         match rng.below(150) {
@@ -136,7 +147,7 @@ impl Step {
                 texts: std::array::from_fn(|_| Text::random(rng)),
                 numbers: [number(rng), number(rng)],
                 width: if rng.chance(0.1) { magnitude(rng, 128) } else { 0 },
-                times: if rng.chance(0.1) { magnitude(rng, 32) } else { 1 },
+                times: if rng.chance(0.1) { magnitude(rng, 32) } else { *rng.pick(&[1, FEW]) },
                 is_spread: rng.chance(0.05),
             }),
         }

@@ -9,13 +9,16 @@ use quorate_base::Rng;
 use super::Args;
 use super::execution::{Cost, Execution, Meter};
 use super::fixture::Protocol;
-use super::node::{Turn, cpu_time};
+use super::node::{ROUND_BYTES, Turn, cpu_time};
 use super::population::Population;
 use super::program::{Program, Step};
 use super::recording::{Recording, isolated};
 
 /// The number of random calls after a program. Within these bounds they get half as much time as the program.
-const PROBES: std::ops::Range<usize> = 10..300;
+const PROBES: std::ops::Range<usize> = 16..300;
+
+/// The time of a turn that does nothing.
+const TURN_OVERHEAD: Duration = Duration::from_micros(5);
 
 /// The result of one execution.
 struct Outcome {
@@ -40,7 +43,7 @@ pub struct Search<'a> {
     protocol: Protocol,
     meter: Meter,
     population: Population,
-    /// By call: the longest turn of any execution that was examined, and the longest confirmed turn.
+    /// By call: the longest turn of a finding before shrinking, and after it.
     examined: BTreeMap<String, Duration>,
     findings: BTreeMap<String, Turn>,
     start: Instant,
@@ -79,10 +82,17 @@ impl Search<'_> {
     }
 
     fn evolve(&mut self, rng: &mut Rng) -> Result<(), String> {
-        let (parent, mut program) = self.population.select(rng);
+        let (mut parent, mut program) = self.population.select(rng);
+        // Try this call in the state that another call builds.
+        if rng.chance(0.3) {
+            let last = program.steps.pop();
+            (parent, program) = self.population.select_builder(rng);
+            program.steps.extend(last.filter(|_| rng.chance(0.7)));
+        }
         program.mutate(&self.population.select(rng).1, rng);
         // Short programs are fast, and show the cost of a call by itself.
-        if rng.chance(0.3) {
+        if rng.chance(0.2) {
+            program.is_guarded = rng.chance(0.5);
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
         let outcome = self.execute(&program, Some(rng.fork()));
@@ -90,12 +100,9 @@ impl Search<'_> {
         self.population.charge(parent, outcome.spent);
         for (at, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs).enumerate() {
             if cost.longest <= self.meter.limit && !outcome.has_panicked {
-                self.population.offer(
-                    program.is_guarded,
-                    &program.steps[..at.min(program.steps.len())],
-                    step,
-                    cost,
-                );
+                let before = at.min(program.steps.len());
+                let time = outcome.costs[..before].iter().map(|cost| cost.total).sum();
+                self.population.offer(program.is_guarded, &program.steps[..before], time, step, cost);
             }
         }
         let name = outcome.last_name();
@@ -123,9 +130,17 @@ impl Search<'_> {
                 }
                 let has_time =
                     probed < PROBES.start || probed < PROBES.end && execution.spent < program_time * 3 / 2;
+                let larger =
+                    steps.last().zip(costs.last()).and_then(|(step, cost)| self.amplified(step, cost));
                 let step = match (program.steps.get(steps.len()), &mut probes) {
                     (Some(step), _) => step.clone(),
-                    (None, Some(rng)) if has_time => Step::random(self.protocol, rng),
+                    (None, Some(_)) if larger.is_some() => larger.expect("just checked"),
+                    (None, Some(rng)) if has_time => {
+                        let model = program.steps.last().filter(|_| probed < PROBES.start / 2);
+                        model
+                            .and_then(|model| model.variant(rng))
+                            .unwrap_or_else(|| Step::random(self.protocol, rng))
+                    }
                     _ => break,
                 };
                 let cost = catch_unwind(AssertUnwindSafe(|| execution.step(&step)));
@@ -138,6 +153,16 @@ impl Search<'_> {
             let program = Program { is_guarded: program.is_guarded, steps };
             Outcome { program, costs, recording, turns: node.turns.len(), longest, spent, has_panicked }
         })
+    }
+
+    /// Returns the step with more repetitions if a full round of such input might exceed the limit.
+    fn amplified(&self, step: &Step, cost: &Cost) -> Option<Step> {
+        let Step::Call(mut call) = step.clone() else { return None };
+        let factor = ROUND_BYTES.checked_div(cost.sent)?;
+        call.times *= factor.min(8);
+        let is_promising =
+            factor > 1 && cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
+        (is_promising && call.times <= ROUND_BYTES / 8).then_some(Step::Call(call))
     }
 
     /// Records a long turn as a finding if replays confirm it. The probes begin at step `first_probe`.
@@ -156,7 +181,6 @@ impl Search<'_> {
         let outcome = self.shrink(outcome, first_probe);
         let turn = measure(&outcome, bug, limit);
         if turn.cpu <= limit || !is_relevant(&outcome, turn.cpu) {
-            self.examined.entry(name).or_insert(limit / 2);
             return Ok(());
         }
         self.examined.insert(name, longest);
