@@ -448,7 +448,8 @@ impl Apply {
                 *budget = 0;
                 return Ok(false);
             }
-            *budget = budget.saturating_sub(self.effects.changes.len() / CHANGES_PER_COMMAND);
+            let extra = self.effects.changes.len() / CHANGES_PER_COMMAND + self.effects.work / work::COMMAND;
+            *budget = budget.saturating_sub(extra);
             if self.at.again {
                 *budget = 0; // Reads have waited for this command.
             }
@@ -458,15 +459,6 @@ impl Apply {
             self.at = Cursor { offset: body.len() - rest.len(), again: false, ..self.at };
         }
         Ok(true)
-    }
-
-    /// Pages copied since the last call. Pages are copied only while a snapshot needs the old ones.
-    fn fresh_copies(&mut self) -> usize {
-        if self.saving.is_none() {
-            return 0;
-        }
-        let copied = self.machine.copied();
-        copied.saturating_sub(std::mem::replace(&mut self.copied, copied)) as usize
     }
 
     /// Returns false if the command needs another turn.

@@ -41,6 +41,8 @@ pub struct Effects {
     pub reply: Vec<u8>,
     /// The realm appends the changes for watchers here, in its own encoding. It may omit them if there are no watchers.
     pub changes: Vec<u8>,
+    /// The work of the command's last turn beyond that of a small command, in the unit of `quorate_base::work`.
+    pub work: usize,
     wanted: bool,
 }
 
@@ -55,6 +57,7 @@ impl Effects {
     pub fn begin(&mut self, wanted: bool) {
         self.reply.clear();
         self.changes.clear();
+        self.work = 0;
         self.wanted = wanted;
     }
 

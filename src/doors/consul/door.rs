@@ -108,6 +108,7 @@ impl Consul {
             match &outcome {
                 Ok(Progress::Wait(_)) => return,
                 Ok(Progress::Continue) if long.reply.body.len() < SHARED_MAX => {
+                    cx.spend(crate::lists::SLICE_WORK);
                     self.writing = Some((group, long));
                     return;
                 }

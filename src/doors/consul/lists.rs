@@ -24,6 +24,8 @@ const ROWS: usize = 250;
 const SCANS: usize = 1_000;
 /// A turn starts no further row after this many bytes.
 const BYTES: usize = 64 << 10;
+/// The work of one slice of a list. A slice takes time even if a filter rejects all its rows.
+pub const SLICE_WORK: usize = quorate_base::work::TURN / 4;
 
 /// The records of a table whose keys have a given prefix.
 pub struct Source<'a> {
@@ -117,7 +119,7 @@ impl Rows<'_> {
         let start = self.out.len();
         write(self.out);
         let fits = |filter: &Filter| {
-            *self.tried += filter.patterns * (self.out.len() - start);
+            *self.tried += filter.patterns.max(1) * (self.out.len() - start);
             filter.fits(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
         };
         match self.filter.is_none_or(fits) {

@@ -170,8 +170,9 @@ impl Session {
         let (now, conn) = (cx.now, self.conn());
         let is_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.serving;
         let mut next = Nanos::MAX;
-        let mut late = Vec::new();
+        let (mut late, mut visited) = (Vec::new(), 0);
         for (stream, call) in conn.server.calls() {
+            visited += 1;
             if call.until <= now {
                 let text = "context deadline exceeded";
                 let is_own = !call.has_client_deadline;
@@ -188,7 +189,9 @@ impl Session {
                 next = next.min(long.release_if_stalled(now).unwrap_or(Nanos::MAX));
             }
         }
-        conn.alarm = next;
+        // A scan visits every call, so a connection with many calls waits longer for the next one: 39 ms at the limit of streams.
+        conn.alarm = next.max(now.plus(Nanos::from_millis(visited / 256)));
+        cx.spend(visited as usize * quorate_base::work::RECORD / 8);
         for (stream, refused) in late {
             if self.conn().server.is_answered(stream) {
                 continue;

@@ -20,6 +20,15 @@ pub(super) struct Replay {
 }
 
 impl Apply {
+    /// Pages copied since the last call. Pages are copied only while a snapshot needs the old ones.
+    pub(super) fn fresh_copies(&mut self) -> usize {
+        if self.saving.is_none() {
+            return 0;
+        }
+        let copied = self.machine.copied();
+        copied.saturating_sub(std::mem::replace(&mut self.copied, copied)) as usize
+    }
+
     /// At the start, this node's log ends at `upto`. A node that is killed repeatedly would replay the same log each time until
     /// the cluster makes its next snapshot. So a node that has replayed more than `threshold` bytes makes a snapshot of its own.
     pub fn expect(&mut self, upto: Index, threshold: u64) {

@@ -160,7 +160,7 @@ impl Connections {
     /// Counts one more step of work. Returns false if the turn has done enough.
     pub(super) fn step(&mut self, bytes: usize) -> bool {
         let has_time = !self.is_budget_spent();
-        self.work += work::CALL + bytes;
+        self.work += work::CALL + bytes + std::mem::take(&mut self.pending.spent);
         has_time
     }
 
@@ -463,9 +463,11 @@ impl Connections {
     }
 
     pub(super) fn on_alarms(&mut self, doors: &mut Doors) {
+        // Alarms have their own budget, so that a busy lane does not starve them.
+        let end = self.work + work::TURN;
         for _ in 0..WALK {
             let Some(&Reverse((at, conn))) = self.alarms.peek() else { break };
-            if at > self.now {
+            if at > self.now || self.work >= end {
                 break;
             }
             self.alarms.pop();

@@ -111,6 +111,7 @@ impl Catalog {
         if !self.follow(&mut left) {
             return Flow::Again;
         }
+        effects.work = work::work_of(work::STEPS - left);
         self.end(effects);
         reply::bare(&mut effects.reply, Status::Ok, self.state.index);
         Flow::Done

@@ -24,6 +24,11 @@ use crate::{Effects, Flow, Stamp};
 /// The number of steps in one turn. Each changes a few records.
 pub(super) const STEPS: usize = 200;
 
+/// The work of a command's steps. The fixed cost of a command covers the first step.
+pub(super) fn work_of(steps: usize) -> usize {
+    steps.saturating_sub(1) * (quorate_base::work::TURN / STEPS)
+}
+
 /// The maximum number of keys that one operation of a writing transaction may read.
 const TREE_MAX: usize = 1_000;
 
@@ -197,6 +202,9 @@ impl Catalog {
             if fields.0.is_empty() {
                 break;
             }
+            if left == 0 {
+                return Flow::Again;
+            }
             let Some(op) = Op::take(&mut fields) else {
                 self.restore();
                 self.end(effects);
@@ -230,6 +238,7 @@ impl Catalog {
             self.work.nth += 1;
             left = left.saturating_sub(1);
         }
+        effects.work = work_of(STEPS - left);
         if !self.work.errors.is_empty() {
             self.restore();
             self.work.flags = REFUSED;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_state::Table;
 use ring::hmac;
 use rkyv::rancor::Failure;
@@ -15,6 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Kv;
 use super::rights::Rights;
 use super::store::META;
+use crate::Effects;
 use crate::reply::{self, Status};
 
 /// The payload of an `AUTH` command, from an administrator or from a door that authenticates a client.
@@ -163,7 +164,37 @@ macro_rules! archive {
     };
 }
 
+/// The records that an operation may change. `old_id` is 0 for a new user.
+enum Scope {
+    User { name: Vec<u8>, old_id: u32 },
+    Role(Vec<u8>),
+    All,
+}
+
+impl User {
+    fn rights(&self, roles: &BTreeMap<Vec<u8>, Role>) -> Rights {
+        let held = self.roles.iter().filter_map(|role| roles.get(role));
+        Rights::new(self.roles.iter().any(|role| role == ROOT), held.flat_map(|role| &role.permissions))
+    }
+}
+
 impl Act {
+    fn scope(&self, auth: &Auth) -> Scope {
+        match self {
+            Act::UserAdd { name, .. }
+            | Act::UserDelete { name }
+            | Act::UserPassword { name, .. }
+            | Act::UserGrant { name, .. }
+            | Act::UserRevoke { name, .. } => {
+                Scope::User { name: name.clone(), old_id: auth.users.get(name).map_or(0, |user| user.id) }
+            }
+            Act::RoleAdd { name } | Act::RoleGrant { name, .. } | Act::RoleRevoke { name, .. } => {
+                Scope::Role(name.clone())
+            }
+            _ => Scope::All,
+        }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         archive!(self).into_vec()
     }
@@ -239,9 +270,7 @@ impl Auth {
     pub(super) fn derive(&mut self) {
         self.rights.clear();
         for user in self.users.values() {
-            let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-            let is_root = user.roles.iter().any(|role| role == ROOT);
-            self.rights.insert(user.id, Rights::new(is_root, roles.flat_map(|role| &role.permissions)));
+            self.rights.insert(user.id, user.rights(&self.roles));
         }
     }
 
@@ -277,7 +306,8 @@ impl Auth {
 
 impl Kv {
     /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
-    pub(super) fn act(&mut self, user: u32, payload: &[u8], now: Nanos, out: &mut Vec<u8>) -> bool {
+    pub(super) fn act(&mut self, user: u32, payload: &[u8], now: Nanos, effects: &mut Effects) -> bool {
+        let out = &mut effects.reply;
         let before = self.auth.settings.revision;
         let was_on = self.auth.is_on();
         let start = reply::begin(out);
@@ -290,7 +320,11 @@ impl Kv {
             out.truncate(start + reply::HEAD);
         }
         reply::finish(out, start, status, 0, self.store.revision);
-        self.auth.settings.revision != before || self.auth.is_on() != was_on
+        let has_changed = self.auth.settings.revision != before || self.auth.is_on() != was_on;
+        // A change merges permissions again. A list visits a record for every few bytes of its reply.
+        let records = (self.auth.users.len() + out.len()) / 16;
+        effects.work = if has_changed { work::TURN } else { records * work::RECORD };
+        has_changed
     }
 
     fn may_act(&self, user: u32, act: &Act) -> Result<(), Status> {
@@ -310,6 +344,7 @@ impl Kv {
     fn carry_out(&mut self, act: Act, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
         let auth = &mut self.auth;
         let turns_on = matches!(act, Act::Enable { .. });
+        let scope = act.scope(auth);
         let put = |out: &mut Vec<u8>, text: &[u8]| {
             out.extend_from_slice(&(text.len() as u32).to_le_bytes());
             out.extend_from_slice(text);
@@ -452,12 +487,38 @@ impl Kv {
             }
         }
         auth.settings.revision += u64::from(!turns_on);
-        auth.derive();
-        self.keep_auth();
+        self.keep_change(scope);
         Ok(())
     }
 
-    /// Rewrites all auth records in the table. They are small and change rarely.
+    /// Updates the table and the merged permissions after a change.
+    fn keep_change(&mut self, scope: Scope) {
+        let (Auth { settings, users, roles, rights }, table) = (&mut self.auth, &mut self.store.tables[META]);
+        match scope {
+            Scope::User { name, old_id } => {
+                rights.remove(&old_id);
+                if let Some(user) = users.get(&name) {
+                    rights.insert(user.id, user.rights(roles));
+                    table.put(&key(tag::USER, &name), &archive!(user));
+                } else {
+                    table.remove(&key(tag::USER, &name));
+                }
+            }
+            Scope::Role(name) => {
+                for user in users.values().filter(|user| user.roles.contains(&name)) {
+                    rights.insert(user.id, user.rights(roles));
+                }
+                table.put(&key(tag::ROLE, &name), &archive!(&roles[&name]));
+            }
+            Scope::All => {
+                self.auth.derive();
+                return self.keep_auth();
+            }
+        }
+        table.put(&[tag::SETTINGS], &archive!(&*settings));
+    }
+
+    /// Rewrites all auth records in the table.
     pub(super) fn keep_auth(&mut self) {
         let (auth, table) = (&self.auth, &mut self.store.tables[META]);
         let stored: Vec<Vec<u8>> =

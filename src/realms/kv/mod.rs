@@ -54,6 +54,8 @@ pub const LEVEL: u16 = 2;
 
 /// Records that one turn may visit.
 pub const VISITS: usize = 1_000;
+/// The visits that the fixed cost of a command covers.
+const SMALL_VISITS: usize = 16;
 /// The fixed cost of a query, in visits.
 const READ_VISITS: usize = 2;
 /// Keys that one turn may delete; each costs a look-up and two writes.
@@ -232,8 +234,7 @@ impl Realm for Kv {
             (ops::UPDATE, _) => return self.update(command, effects),
             (ops::AUTH, _) => {
                 let user = command.envelope.principal;
-                if self.act(user, command.payload, at.ticks, &mut effects.reply)
-                    && self.watched.get() != Detail::Nothing
+                if self.act(user, command.payload, at.ticks, effects) && self.watched.get() != Detail::Nothing
                 {
                     // An omitted group makes every watch query the history, which checks its permissions.
                     let start = effects.changes.len();

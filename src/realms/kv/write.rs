@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
+use quorate_base::work;
 use quorate_state::Command;
 
 use super::Kv;
@@ -17,7 +18,7 @@ use super::ops::{
 use super::read::{ANSWER_BYTES, Gather};
 use super::rights::Leases;
 use super::store::{ATTACHED, Before, NOW, Version, emit_deletion};
-use super::{Detail, SLICE_DELETES, VISITS};
+use super::{Detail, SLICE_DELETES, SMALL_VISITS, VISITS};
 use crate::reply::{self, Status};
 use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
 
@@ -126,6 +127,7 @@ impl Kv {
             run = run.anew(next, since);
             visits = visits.saturating_sub(4 + self.moved());
         }
+        effects.work = (VISITS - visits).saturating_sub(SMALL_VISITS) * work::RECORD;
         self.ended = run;
         // Each write also frees some compacted history.
         self.free(2 * write.ops.len(), 1);

@@ -12,8 +12,8 @@ mod told;
 
 use std::collections::VecDeque;
 
-use quorate_base::ConnId;
 use quorate_base::planted::{self, Bug};
+use quorate_base::{ConnId, work};
 use quorate_realms::kv::ops::{self, Group, Record};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
@@ -32,6 +32,9 @@ pub const WATCHES_EACH: usize = 10_000;
 
 /// The maximum number of pending history reads per connection. Each can produce an answer of the maximum size.
 const HISTORIES_MAX: u32 = 8;
+
+/// The number of watches that one revision may skip without a charge to the turn.
+const FREE_VISITS: usize = 16;
 
 /// The token bit of reads that watches issue. Pass their answers to `Watches::on_answer`.
 pub const OURS: u64 = 1 << 63;
@@ -277,7 +280,7 @@ impl Watches {
     /// output.
     pub fn go_on<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         for _ in 0..session.watching().waiting.len() {
-            if session.watching().histories >= HISTORIES_MAX {
+            if session.watching().histories >= HISTORIES_MAX || cx.out_len() > UNREAD_MAX {
                 break;
             }
             let Some(number) = session.watching().waiting.pop_front() else { break };
@@ -288,6 +291,7 @@ impl Watches {
                 continue;
             }
             if session.is_full(cx, number) {
+                cx.spend(work::RECORD);
                 session.watching().waiting.push_back(number);
                 continue;
             }
@@ -388,12 +392,14 @@ impl Watches {
         }
         let mut rest = &changes[self.at..];
         while let Some(group) = Group::take(&mut rest) {
+            let mut visited = 0;
             if group.events == ops::EVENTS_UNTOLD {
+                visited = self.ranges.len();
                 let all: Vec<Handle> = self.ranges.all().map(|(handle, _)| handle).collect();
                 all.into_iter().for_each(|handle| self.look_up(handle, group.revision, crowd));
             } else {
                 if self.hits.is_empty() {
-                    self.find_hits::<S>(&group);
+                    visited = self.find_hits::<S>(&group);
                 }
                 let (hits, events) = (std::mem::take(&mut self.hits), std::mem::take(&mut self.events));
                 let mut through = true;
@@ -413,6 +419,10 @@ impl Watches {
                 self.told = 0;
             }
             self.at = changes.len() - rest.len();
+            // Watches that are not live get no event, but finding them takes time as well.
+            if visited > FREE_VISITS && !crowd.has_time(visited * work::RECORD / 4) {
+                return false;
+            }
         }
         self.at = 0;
         true
@@ -438,8 +448,10 @@ impl Watches {
         crowd.visit(conn, |session, cx| self.catch_up(session, cx, number, handle));
     }
 
-    /// Matches a group's events against the watches. Sorts the hits by connection, watch and event.
-    fn find_hits<S: Watcher>(&mut self, group: &Group<'_>) {
+    /// Matches a group's events against the watches. Sorts the hits by connection, watch and event. Returns the number of
+    /// matches that were skipped because their watch does not take the event now.
+    fn find_hits<S: Watcher>(&mut self, group: &Group<'_>) -> usize {
+        let mut skipped = 0;
         self.hits.clear();
         self.events.clear();
         let mut rest = group.bytes;
@@ -448,6 +460,8 @@ impl Watches {
             self.ranges.find(event.key, |handle, watch| {
                 if watch.is_told(group.revision) {
                     hits.push(Hit { conn: watch.conn, handle, bytes: [0; 3], deletion: false });
+                } else {
+                    skipped += 1;
                 }
             });
             if hits.len() > begin {
@@ -459,6 +473,7 @@ impl Watches {
             }
         }
         self.hits.sort_unstable();
+        skipped
     }
 
     fn tell<S: Watcher>(&mut self, revision: u64, run: &[Hit], events: &[u8], crowd: &mut impl Crowd<S>) {

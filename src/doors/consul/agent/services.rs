@@ -27,6 +27,9 @@ use crate::request::Request;
 use crate::rows;
 use crate::shapes::{self, decode};
 
+/// The maximum number of checks in one registration. All of them are converted in one turn.
+const CHECKS_MAX: usize = 256;
+
 pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let mut object = decode(&request.body)?;
     // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
@@ -42,6 +45,11 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     let one = shapes::get(&object, "Check");
     let many = shapes::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
     let all: Vec<_> = std::iter::once(one).chain(many).filter_map(checks::non_empty).collect();
+    if all.len() > CHECKS_MAX {
+        let text =
+            format!("a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register");
+        return Err(Refused::new(413, text));
+    }
     let definitions = all.iter().map(|check| Definition::read(check)).collect::<Result<Vec<_>, _>>();
     let definitions = definitions.map_err(|why| bad(format!("Invalid check: {why}")))?;
 

@@ -71,6 +71,9 @@ impl Dns {
             Some(state) => self.finder.find(&question.lookup, state, &self.config, cx.now, &mut self.rng),
             None => Found::Nothing,
         };
+        if let Found::Instances { all, .. } = &found {
+            cx.spend(all.len() * quorate_base::work::RECORD / 4);
+        }
         let config = &self.config;
         if config.recursors.is_empty() {
             return Some(answer(&question, &found, config, serial));

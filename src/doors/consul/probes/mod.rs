@@ -47,6 +47,8 @@ const REVIEW: Nanos = Nanos(60_000_000_000);
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of checks handled in one turn, and of results in one command.
 const SLICE: usize = 500;
+/// The maximum number of alias checks evaluated in one turn. Each reads all checks of its target.
+const ALIASES_PER_TURN: usize = 32;
 
 /// A check's key in the catalog.
 type Key = Vec<u8>;
@@ -66,6 +68,8 @@ pub struct Maintainer {
     queue: BTreeSet<(Nanos, Key)>,
     aliases: BTreeSet<Key>,
     aliases_at: u64,
+    /// The state against which aliases are being evaluated, and the next alias.
+    alias_scan: Option<(Arc<State>, Key)>,
     /// The number of probes started.
     started: u64,
     /// Counts of commands with results: submitted, completed, and completed before the last read of the catalog.
@@ -103,7 +107,7 @@ impl Maintainer {
         if config.leaves.load(Ordering::Acquire) {
             return self.ends.unwrap_or(Nanos(0));
         }
-        if self.scan.is_some() || config.found.has_any() {
+        if self.scan.is_some() || self.alias_scan.is_some() || config.found.has_any() {
             return Nanos(0);
         }
         let probe = self.queue.first().map_or(Nanos::MAX, |(at, _)| *at);
@@ -118,6 +122,7 @@ impl Maintainer {
         let updates = found.into_iter().filter_map(|found| self.take(now, found)).collect();
         self.write(updates, crowd);
         self.continue_scan(now, config);
+        self.judge_aliases(now, config, crowd);
         self.probe(now, config);
         if !self.is_polling && self.next_poll <= now {
             self.next_poll = now.plus(POLL);
@@ -174,8 +179,9 @@ impl Maintainer {
             self.scan = Some(Scan { state, behind, from: Key::new(), own: BTreeSet::new() });
         }
         let changed = state.changed(Topic::Checks).max(state.changed(Topic::Services));
-        if std::mem::replace(&mut self.aliases_at, changed) != changed {
-            self.judge_aliases(now, state, config, crowd);
+        if self.alias_scan.is_none() && std::mem::replace(&mut self.aliases_at, changed) != changed {
+            self.alias_scan = Some((state.clone(), Key::new()));
+            self.judge_aliases(now, config, crowd);
         }
     }
 
@@ -299,17 +305,19 @@ impl Maintainer {
         Some((found.key, status, output))
     }
 
-    fn judge_aliases<S>(&mut self, now: Nanos, state: &State, config: &Config, crowd: &mut impl Crowd<S>) {
-        let mut updates = Vec::new();
-        for key in &self.aliases {
+    fn judge_aliases<S>(&mut self, now: Nanos, config: &Config, crowd: &mut impl Crowd<S>) {
+        let Some((state, from)) = self.alias_scan.take() else { return };
+        let (mut updates, mut rest) = (Vec::new(), self.aliases.range(from..));
+        for key in rest.by_ref().take(ALIASES_PER_TURN) {
             let Some(watch) = self.watches.get_mut(key) else { continue };
             let Some((node, service)) = watch.plan.alias.clone() else { continue };
             let (status, output) =
-                alias::judge(state, names(key), &node, &service, config.guard != Guard::Off);
+                alias::judge(&state, names(key), &node, &service, config.guard != Guard::Off);
             updates.extend(
                 watch.find(now, status, &output).map(|(status, output)| (key.clone(), status, output)),
             );
         }
+        self.alias_scan = rest.next().map(|next| (state, next.clone()));
         self.write(updates, crowd);
     }
 

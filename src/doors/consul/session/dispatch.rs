@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
+use quorate_base::work;
 use quorate_door::watch::UNREAD_MAX;
 use quorate_door::{Cx, Level};
 use quorate_realms::catalog::rules::On;
@@ -16,6 +17,7 @@ use crate::archive::restore::Restore;
 use crate::config::Guard;
 use crate::context::Context;
 use crate::lane::Lane;
+use crate::lists::SLICE_WORK;
 use crate::long::{LongResponse, SLOW_READER_TIMEOUT};
 use crate::ops::{Ops, Plan, WriteResult, write};
 use crate::progress::{Progress, ReadResult};
@@ -31,6 +33,9 @@ const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
 /// The delay before retrying a read that no quorum confirmed.
 const RETRY_DELAY: Nanos = Nanos(50_000_000);
+
+/// The work of parsing and converting one byte of a JSON body.
+const JSON_BYTE: usize = work::RECORD / 2;
 
 impl Session {
     pub(super) fn begin(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
@@ -132,6 +137,9 @@ impl Session {
         state: Option<&Arc<State>>,
     ) {
         let (action, fresh) = (routes::action(&request), lane.fresh_id());
+        if request.route.path != "/v1/kv/" {
+            cx.spend(request.body.len() * JSON_BYTE);
+        }
         let admitted = match state {
             Some(state) => rights::admit(&request, &lane.config, cx.standing(), state),
             None => Ok(Context::new(&lane.config, cx.standing())),
@@ -157,6 +165,7 @@ impl Session {
                 let result = read(&request, &context, state, &mut reply);
                 reply.report_hidden(&request, &context);
                 if let Ok(Progress::Continue) = result {
+                    cx.spend(SLICE_WORK);
                     let mut long = LongResponse::new(request, state.clone(), cx.now);
                     long.reply = reply;
                     return self.begin_long(lane, cx, long.into());
@@ -275,6 +284,7 @@ impl Session {
             return self.pending = Pending::LongResponse(long);
         }
         let result = long.step(&lane.config, cx.standing());
+        cx.spend(SLICE_WORK);
         let is_last = !matches!(result, Ok(Progress::Continue));
         if is_last && long.encoding.is_none() {
             let LongResponse { request, reply, .. } = *long;
