@@ -253,7 +253,10 @@ impl Realm for Kv {
                 return Flow::Done;
             }
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
-            (ops::RENEW, _) => return self.renew(command.payload, at.ticks, &mut effects.reply),
+            (ops::RENEW, _) => {
+                effects.work = command.payload.len() / 16 * quorate_base::work::RECORD; // A renewal has 16 bytes.
+                return self.renew(command.payload, at.ticks, &mut effects.reply);
+            }
             (ops::SLICE, _) => {
                 // Level 2 frees more in each slice. At level 1, freeing millions of small writes is so slow that the history
                 // exceeds its budget and writes are refused.

@@ -63,7 +63,7 @@ pub fn run(args: &Args) -> Result<(), String> {
 fn replay(args: &Args) -> Result<usize, String> {
     let mut findings = 0;
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turn = corpus::read(&path)?.longest_turn(args.bug, usize::MAX, args.limit());
+        let turn = corpus::read(&path)?.longest_turn(args.bug, None, args.limit());
         let verdict = if turn.cpu > args.limit() { "SLOW" } else { "ok  " };
         println!("{verdict} {}: {turn}", path.file_stem().unwrap_or_default().display());
         findings += usize::from(turn.cpu > args.limit());

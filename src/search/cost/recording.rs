@@ -15,6 +15,8 @@ use super::node::{Node, Turn};
 
 /// How often a turn must exceed the limit before it counts.
 const REPLAYS: usize = 3;
+/// A replay without a number of turns stops after this much counted work, because some inputs ask for gigabytes.
+const WORK_MAX: usize = 400 * quorate_base::work::TURN;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -57,21 +59,27 @@ pub fn isolated<T: Send>(bug: Option<Bug>, f: impl FnOnce() -> T + Send) -> T {
 impl Recording {
     /// Returns the longest of the first `count` turns. Noise only adds time, so each turn counts with its minimum over several
     /// replays. The replays stop once all turns are within the limit.
-    pub fn longest_turn(&self, bug: Option<Bug>, count: usize, limit: Duration) -> Turn {
+    pub fn longest_turn(&self, bug: Option<Bug>, count: Option<usize>, limit: Duration) -> Turn {
         let mut best = self.replay(bug, count);
         for _ in 1..REPLAYS {
             let Some(last) = best.iter().rposition(|turn| turn.cpu > limit) else { break };
-            for (best, again) in best.iter_mut().zip(self.replay(bug, last + 1)) {
+            for (best, again) in best.iter_mut().zip(self.replay(bug, Some(last + 1))) {
                 best.cpu = best.cpu.min(again.cpu);
             }
         }
         best.into_iter().max_by_key(|turn| turn.cpu).unwrap_or_default()
     }
 
-    fn replay(&self, bug: Option<Bug>, count: usize) -> Vec<Turn> {
+    fn replay(&self, bug: Option<Bug>, count: Option<usize>) -> Vec<Turn> {
         isolated(bug, || {
             let mut node = Node::new(self.is_guarded);
-            self.events.iter().for_each(|event| node.play(event, |turns| turns.len() < count));
+            let (mut seen, mut work) = (0, 0);
+            let mut may_continue = |turns: &[Turn]| {
+                work += turns[seen..].iter().map(|turn| turn.work).sum::<usize>();
+                seen = turns.len();
+                count.map_or(work < WORK_MAX, |count| seen < count)
+            };
+            self.events.iter().for_each(|event| node.play(event, &mut may_continue));
             node.turns
         })
     }

@@ -169,7 +169,7 @@ impl Search<'_> {
     fn examine(&mut self, outcome: Outcome, first_probe: usize) -> Result<(), String> {
         let (limit, bug) = (self.meter.limit, self.args.bug);
         let measure =
-            |outcome: &Outcome, bug, limit| outcome.recording.longest_turn(bug, outcome.turns, limit);
+            |outcome: &Outcome, bug, limit| outcome.recording.longest_turn(bug, Some(outcome.turns), limit);
         // A planted bug counts as found only if the same input is much cheaper without the bug.
         let is_relevant = |outcome: &Outcome, cpu: Duration| {
             bug.is_none() || measure(outcome, None, Duration::MAX).cpu < limit.min(cpu / 3)

@@ -1,7 +1,7 @@
 //! Batches lease renewals and replicates them through the log.
 //!
-//! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. A command holds all
-//! renewals that the lane has received since the previous command. On an idle lane, a renewal is proposed at once.
+//! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. The lane collects
+//! renewals for a short interval and proposes them together. On an idle lane, a renewal is proposed at once.
 
 use std::collections::VecDeque;
 
@@ -11,8 +11,10 @@ use quorate_realms::kv::ops;
 
 use crate::realm::kv_command;
 
-/// The minimum interval between two commands.
+/// The minimum interval between two proposals.
 const PAUSE: Nanos = Nanos(40_000_000);
+/// The maximum number of renewals in one command. All their responses are written in one turn.
+const BATCH_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Renewal {
@@ -43,14 +45,15 @@ impl Renewals {
     }
 
     pub fn write(&mut self, cx: &mut Cx<'_>) {
-        let all = std::mem::take(&mut self.next);
-        cx.write(&kv_command(ops::RENEW), 0, |out| {
-            for Renewal { lease, user, .. } in &all {
-                out.extend_from_slice(&lease.to_le_bytes());
-                out.extend_from_slice(&u64::from(*user).to_le_bytes());
-            }
-        });
-        self.pending.push_back(all);
+        for all in std::mem::take(&mut self.next).chunks(BATCH_MAX) {
+            cx.write(&kv_command(ops::RENEW), 0, |out| {
+                for Renewal { lease, user, .. } in all {
+                    out.extend_from_slice(&lease.to_le_bytes());
+                    out.extend_from_slice(&u64::from(*user).to_le_bytes());
+                }
+            });
+            self.pending.push_back(all.to_vec());
+        }
         self.rest = cx.now.plus(PAUSE);
     }
 }
