@@ -30,7 +30,7 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
             match event {
                 Event::Connect { slot, protocol } => drop(connections.insert(slot, (protocol, Vec::new()))),
                 Event::Bytes { slot, bytes } => {
-                    drop(connections.entry(slot).and_modify(|(_, all)| all.extend(bytes)))
+                    connections.entry(slot).and_modify(|(_, all)| all.extend(bytes));
                 }
                 _ => {}
             }

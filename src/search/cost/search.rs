@@ -106,7 +106,7 @@ impl Search<'_> {
             }
         }
         let name = outcome.last_name();
-        if outcome.has_panicked && !self.findings.contains_key(&name) {
+        if outcome.has_panicked && self.args.bug.is_none() && !self.findings.contains_key(&name) {
             return self.record(&outcome, Turn { stage: "panic", ..Turn::default() });
         }
         // A known finding is examined again only if it has become much worse.
@@ -159,10 +159,11 @@ impl Search<'_> {
     fn amplified(&self, step: &Step, cost: &Cost) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent)?;
-        call.times *= factor.min(8);
-        let is_promising =
-            factor > 1 && cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
-        (is_promising && call.times <= ROUND_BYTES / 8).then_some(Step::Call(call))
+        let is_slow = cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
+        // A call that adds records may get slower with each of them. Half of these calls are tried.
+        let grows = cost.added > call.times as u64 && call.seed.is_multiple_of(2);
+        call.times *= (factor + 1).min(8);
+        (factor > 0 && (is_slow || grows) && call.times <= ROUND_BYTES / 8).then_some(Step::Call(call))
     }
 
     /// Records a long turn as a finding if replays confirm it. The probes begin at step `first_probe`.

@@ -76,6 +76,8 @@ impl Session {
                 self.read_state(cx, request, Level::Linearizable);
             }
             _ if self.guard != Guard::Off && !is_free => self.read_state(cx, request, Level::Local),
+            // Events compile regular expressions. The read moves that work into a part of the turn that has a budget.
+            _ if request.route.right.0 == On::Event => self.read_state(cx, request, Level::Local),
             _ => self.run_handler(lane, cx, request, None),
         }
     }

@@ -5,6 +5,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_door::{Answer, Cx, Level, Outcome, Stop, Taken};
 use quorate_wire::gzip::Press;
 use quorate_wire::http1::{EMPTY_HEADERS, Front, take_head};
+use quorate_wire::pattern;
 
 use super::{Pending, READ_TIMEOUT, Session};
 use crate::archive::restore::UploadHead;
@@ -112,7 +113,10 @@ impl Session {
             request.touched = 0; // The next leader has not received the timer reset.
             return self.hold(cx, request);
         };
+        let built = pattern::built();
         self.run_handler(lane, cx, request, Some(state));
+        // Compiling a regular expression can take a whole turn.
+        cx.spend((pattern::built() - built) * quorate_base::work::TURN);
     }
 
     /// Delivers a group's result to this connection's blocking query.

@@ -323,6 +323,8 @@ impl Session {
             _ => None,
         };
         if let Some(work) = work {
+            // A snapshot starts by copying all leases and users.
+            cx.spend(quorate_base::work::TURN);
             self.begin_work(cx, stream, work);
             return Ok(());
         }
