@@ -90,6 +90,10 @@ impl Session {
     ) {
         let Some(call) = self.conn().server.call(stream) else { return };
         if call.token.is_some() {
+            if call.message.len() + bytes.len() > 2 * MESSAGE_MAX {
+                let text = "etcdserver: too much input before the token was checked; try again";
+                return self.fail(door, cx, stream, &refusal(code::UNAVAILABLE, text));
+            }
             call.message.extend_from_slice(bytes);
             call.ended |= end;
             return;

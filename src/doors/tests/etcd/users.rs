@@ -141,3 +141,20 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let forged = put_as(&mut w, &mut client, &token(b"guess", revision));
     assert_eq!(forged, (16, "etcdserver: invalid auth token".into()));
 }
+
+/// Without a quorum the token is never looked up, and a stream has no timeout.
+#[test]
+fn a_call_buffers_limited_input_while_its_token_is_looked_up() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 1);
+    client.grpc.token = b"unknown".to_vec();
+    let mut out = Vec::new();
+    let stream = client.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    for _ in 0..200 {
+        client.grpc.say(&mut out, stream, &[0; 32_000], false);
+        w.bytes(client.conn, &std::mem::take(&mut out));
+        w.turn();
+    }
+    let heard = client.grpc.hear(&w.take_bytes(client.conn), &mut Vec::new()).unwrap();
+    assert!(heard.iter().any(|heard| matches!(heard, Heard::Ended(_, 14, _))));
+}
