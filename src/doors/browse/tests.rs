@@ -235,7 +235,7 @@ fn users_and_tokens_protect_the_data_and_are_never_shown() {
     ] {
         apply(&mut machine, RealmId::Kv, ops::AUTH, &act.encode());
     }
-    assert!(guard(&machine).unwrap().contains("users"));
+    assert!(guard(&machine).unwrap().contains("etcd"));
     for page in ["znode", "znodes", "keys", "sessions", "leases", "locks", "services", "entries"] {
         let shown = shown(&browser, &machine, page, "").to_string();
         assert!(!shown.contains("OF-A"), "{page}: {shown}");

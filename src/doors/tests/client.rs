@@ -303,13 +303,12 @@ fn async_tasks_share_a_connection_that_breaks() {
 #[test]
 fn async_calls_time_out_and_do_not_delay_each_other() {
     let server = Server::start(4);
-    let mut client = block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
-    client.local_reads(true);
+    let client = block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
     server.applies.store(false, Ordering::Relaxed);
     let mut write = std::pin::pin!(client.put(b"k", b"v"));
     assert!(block_on(poll_once(&mut write)).is_none());
-    assert_eq!(block_on(client.get(b"k")), Ok(None));
-    assert!(block_on(poll_once(&mut write)).is_none(), "the read did not wait for the write");
+    assert_eq!(block_on(client.put(b"", b"v")), Err(Error::Refused(Status::KeyLength)));
+    assert!(block_on(poll_once(&mut write)).is_none(), "the second call did not wait for the first");
     assert!(matches!(block_on(write), Err(Error::TimedOut(_))));
     server.end();
     assert!(block_on(client.get(b"k")).is_err());
