@@ -4,6 +4,7 @@
 //! From feature level 2 on, doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs
 //! no plan. Its reply equals that of the transaction.
 
+use quorate_base::planted::{self, Bug};
 use quorate_state::Command;
 
 use super::ops::{
@@ -86,6 +87,11 @@ impl<'a> Guarded<'a> {
 }
 
 impl Kv {
+    /// The revision at which compares are evaluated.
+    pub(super) fn judged_at(&self) -> u64 {
+        if planted::is(Bug::StaleGuard) { self.store.revision - 1 } else { NOW }
+    }
+
     /// Executes an `UPDATE` command, with the same effects and reply as the equivalent transaction.
     pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Flow {
         let mut run = self.run.take().unwrap_or_else(|| self.begin_run());

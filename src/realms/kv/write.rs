@@ -109,7 +109,7 @@ impl Kv {
                         self.run = Some(run);
                         return Flow::Again;
                     }
-                    Ok(Flow::Done) => self.start(at, op, &mut run, effects),
+                    Ok(Flow::Done) => self.start(at, op, &mut run, &mut visits, effects),
                     Err(status) => Err(status),
                 },
             };
@@ -173,6 +173,7 @@ impl Kv {
         at: &Stamp,
         op: &ArchivedOp,
         run: &mut Run,
+        visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<(), Status> {
         op.check(self.level)?;
@@ -184,7 +185,9 @@ impl Kv {
             }
             ArchivedOp::Delete(_) => run.plan.push(Item::Delete),
             ArchivedOp::Txn(txn) => {
-                let chosen = self.choose(txn, 0, &mut run.plan, &mut { VISITS + TXN_STEPS_MAX });
+                let mut left = VISITS + TXN_STEPS_MAX;
+                let chosen = self.choose(txn, 0, &mut run.plan, &mut left);
+                *visits = visits.saturating_sub(VISITS + TXN_STEPS_MAX - left);
                 chosen.inspect_err(|_| run.plan.clear())?;
             }
             ArchivedOp::Grant(grant) => {
@@ -252,11 +255,6 @@ impl Kv {
         }
         plan.push(Item::Leave);
         Ok(())
-    }
-
-    /// The revision at which compares are evaluated.
-    pub(super) fn judged_at(&self) -> u64 {
-        if planted::is(Bug::StaleGuard) { self.store.revision - 1 } else { NOW }
     }
 
     fn holds(&self, compare: &ArchivedCompare, visits: &mut usize) -> Result<bool, Status> {

@@ -61,9 +61,10 @@ pub fn run(args: &Args) -> Result<(), String> {
 
 /// Returns the number of recordings with a turn above the limit.
 fn replay(args: &Args) -> Result<usize, String> {
-    let mut findings = 0;
+    // Only the corpus is cut short.
+    let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turn = corpus::read(&path)?.longest_turn(args.bug, None, args.limit());
+        let turn = corpus::read(&path)?.longest_turn(args.bug, count, args.limit());
         let verdict = if turn.cpu > args.limit() { "SLOW" } else { "ok  " };
         println!("{verdict} {}: {turn}", path.file_stem().unwrap_or_default().display());
         findings += usize::from(turn.cpu > args.limit());
