@@ -287,8 +287,14 @@ impl Machine {
     }
 
     /// Checks a user's permission for a query. Call this before `read`.
-    pub fn may_ask(&self, realm: u8, user: u32, query: &[u8]) -> Result<(), reply::Status> {
-        if realm == RealmId::Kv as u8 { self.kv.may_ask(user, query) } else { Ok(()) }
+    pub fn may_ask(
+        &self,
+        realm: u8,
+        user: u32,
+        query: &[u8],
+        visited: &mut usize,
+    ) -> Result<(), reply::Status> {
+        if realm == RealmId::Kv as u8 { self.kv.may_ask(user, query, visited) } else { Ok(()) }
     }
 
     /// A picture of the keys, if the query requests one.

@@ -201,7 +201,11 @@ impl Apply {
             // Begun in an earlier turn: this turn's whole share is for it.
             let is_long = self.reads.mark.at.is_some();
             let Answers { items, bytes, pictures, trees, catalog, .. } = &mut self.reads.answers;
-            if let Err(refused) = self.machine.may_ask(item.realm, item.user, query) {
+            let mut visited = 0;
+            let permission = self.machine.may_ask(item.realm, item.user, query, &mut visited);
+            self.reads.mark.spend(visited, 0);
+            if let Err(refused) = permission {
+                self.reads.mark.spend(1, 0);
                 reply::bare(bytes, refused, self.machine.kv().revision());
             } else if let Some(picture) = self.machine.picture(item.realm, query) {
                 pictures.push((item.tag, picture));

@@ -195,7 +195,7 @@ pub fn read(machine: &Machine, reads: &Reads) -> Answers {
     for item in &reads.items {
         let query = &reads.queries[start..item.end as usize];
         start = item.end as usize;
-        match machine.may_ask(item.realm, item.user, query) {
+        match machine.may_ask(item.realm, item.user, query, &mut 0) {
             Ok(()) if let Some(picture) = machine.picture(item.realm, query) => {
                 answers.pictures.push((item.tag, picture));
             }

@@ -260,17 +260,21 @@ impl Kv {
     }
 
     /// Listing leases requires read permission for all their keys. Each page of the list is checked separately.
-    fn may_list_leases(&self, rights: &Rights, after: u64) -> bool {
+    fn may_list_leases(&self, rights: &Rights, after: u64, visited: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
-        planted::is(Bug::ListAllLeases) || ids.all(|lease| self.may_read_keys_of(rights, lease))
+        planted::is(Bug::ListAllLeases) || ids.all(|lease| self.may_read_keys_of(rights, lease, visited))
     }
 
-    fn may_read_keys_of(&self, rights: &Rights, lease: u64) -> bool {
-        self.are_within(&rights.read, lease, &mut Vec::new(), &mut { usize::MAX }).is_ok()
+    fn may_read_keys_of(&self, rights: &Rights, lease: u64, visited: &mut usize) -> bool {
+        let mut left = usize::MAX;
+        let allowed = self.are_within(&rights.read, lease, &mut Vec::new(), &mut left).is_ok();
+        *visited += usize::MAX - left;
+        allowed
     }
 
-    pub fn may_ask(&self, user: u32, query: &[u8]) -> Result<(), Status> {
+    /// Checks the permission for a query, and adds the records that the check has read to `visited`.
+    pub fn may_ask(&self, user: u32, query: &[u8], visited: &mut usize) -> Result<(), Status> {
         if !self.auth.is_on() || user == ITSELF {
             return Ok(());
         }
@@ -284,9 +288,11 @@ impl Kv {
                     history.key.is_empty() || covers(&rights.read, &history.key, &history.end)
                 }
                 Some(ArchivedQuery::Lease { lease, keys, .. }) => {
-                    !keys || self.may_read_keys_of(rights, lease.to_native())
+                    !keys || self.may_read_keys_of(rights, lease.to_native(), visited)
                 }
-                Some(ArchivedQuery::Leases { after }) => self.may_list_leases(rights, after.to_native()),
+                Some(ArchivedQuery::Leases { after }) => {
+                    self.may_list_leases(rights, after.to_native(), visited)
+                }
                 _ => true,
             };
         check(allowed)

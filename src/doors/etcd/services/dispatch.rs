@@ -28,6 +28,8 @@ use crate::state::session::Session;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
+/// The maximum number of running snapshots per connection. Each holds a copy of all leases and users.
+const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
     /// Executes one complete request message.
@@ -291,6 +293,15 @@ impl Session {
         }
     }
 
+    fn running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
+        let mut running = 0;
+        for (_, call) in self.conn().server.calls() {
+            cx.spend(quorate_base::work::RECORD / 8);
+            running += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::Work(_)));
+        }
+        running
+    }
+
     /// Continues a call that has requested a picture of all keys.
     pub(crate) fn on_picture(
         &mut self,
@@ -309,6 +320,9 @@ impl Session {
         let work = match method {
             Method::Hash => Some(HistoryScan::hash(picture, 0)?),
             Method::HashKv => Some(HistoryScan::hash(picture, number_in(&message, 1))?),
+            Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => {
+                return Err(refusal(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests"));
+            }
             Method::Snapshot => Some(HistoryScan::snapshot(picture, cx)),
             change if change.is_of_members() => {
                 self.keep(stream, &message);
