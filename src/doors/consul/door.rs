@@ -105,6 +105,7 @@ impl Consul {
         crowd.speak(|cx| {
             // This checks permissions again: they may have been revoked during the wait.
             let outcome = long.step(&self.lane.config, cx.standing());
+            cx.spend(std::mem::take(&mut long.reply.work));
             match &outcome {
                 Ok(Progress::Wait(_)) => return,
                 Ok(Progress::Continue) if long.reply.body.len() < SHARED_MAX => {

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use quorate_base::work;
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::{Event, Id};
 use quorate_realms::catalog::rules::On;
@@ -94,6 +95,8 @@ fn is_for(event: &Event<'_>, from: IpAddr, context: &Context<'_>, state: &State)
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.param("name").unwrap_or_default();
     let is_selected = |event: &Event<'_>| {
+        // A filter costs time even if it rejects the event.
+        reply.work += work::RECORD * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
             && is_for(event, request.from(), context, state)
             && context.can_read(On::Event, event.name)

@@ -37,6 +37,8 @@ pub struct Reply {
     is_unordered: bool,
     /// The requested record does not exist.
     pub is_missing: bool,
+    /// Work of the handler that the length of the body does not reflect.
+    pub work: usize,
     headers: Vec<(&'static str, Cow<'static, str>)>,
     pub(super) cursor: ListCursor,
     archive: Option<Box<ArchiveCursor>>,

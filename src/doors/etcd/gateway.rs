@@ -23,6 +23,9 @@ use crate::state::lane::Etcd;
 use crate::state::session::Session;
 use crate::state::web::{Route, V2, Web};
 
+/// The maximum number of JSON values in a body, which is converted in one turn.
+const JSON_VALUES_MAX: usize = 10_000;
+
 fn no_page() -> Route {
     Route::Immediate(404, TEXT, "404 page not found\n".into())
 }
@@ -196,6 +199,12 @@ impl Session {
         }
         let body = std::mem::take(body);
         let Some((method, request, _)) = call else { return self.execute_v2(door, cx, stream, &body) };
+        // Keys and values are in base64, which has none of these characters.
+        let values = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
+        if values > JSON_VALUES_MAX {
+            let text = format!("etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values");
+            return self.fail(door, cx, stream, &refusal(code::INVALID_ARGUMENT, text));
+        }
         match messages(request, &body, method.is_stream()) {
             // On a WebSocket, a streaming method stays open for more messages.
             Ok(content) => self.on_content(door, cx, stream, &content, end || !method.is_stream()),

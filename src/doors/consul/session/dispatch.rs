@@ -166,6 +166,7 @@ impl Session {
             (Action::Read(read), Some(state)) => {
                 let result = read(&request, &context, state, &mut reply);
                 reply.report_hidden(&request, &context);
+                cx.spend(std::mem::take(&mut reply.work));
                 if let Ok(Progress::Continue) = result {
                     cx.spend(SLICE_WORK);
                     let mut long = LongResponse::new(request, state.clone(), cx.now);
