@@ -91,6 +91,16 @@ fn is_for(event: &Event<'_>, from: IpAddr, context: &Context<'_>, state: &State)
             || state.services_of(&host.name).any(|one| fits(event.service, one.id) && has_tag(one.tags)))
 }
 
+/// Compiles one filter of a stored event that this thread has not cached. Returns false if there is none.
+pub fn compile_next(state: &State) -> bool {
+    let built = pattern::built();
+    let filters = state.events().flat_map(|event| [event.node, event.service, event.tag]);
+    filters.filter(|text| !text.is_empty()).any(|text| {
+        let _ = pattern::compile(text);
+        pattern::built() != built
+    })
+}
+
 /// The index is derived from the newest event's id, so it is not monotonic. A blocking query waits for any other index.
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.param("name").unwrap_or_default();

@@ -163,6 +163,12 @@ impl Session {
                 let result = handler(&request, &context, &mut reply);
                 self.finish(lane, cx, request, reply, result);
             }
+            // Reading the state again gives other clients a turn between two compilations.
+            (Action::Read(_), Some(state))
+                if request.route.right.0 == On::Event && crate::events::compile_next(state) =>
+            {
+                self.read_state(cx, request, Level::Local);
+            }
             (Action::Read(read), Some(state)) => {
                 let result = read(&request, &context, state, &mut reply);
                 reply.report_hidden(&request, &context);

@@ -227,3 +227,22 @@ fn patterns_have_a_bound_and_are_compiled_once() {
     let wanted = "raft apply failed: failed compiling template: Bad Regexp: the pattern is too large";
     assert!(status == 500 && why.starts_with(wanted), "{why}");
 }
+
+/// A lane that did not receive the events itself has not compiled their patterns.
+#[test]
+fn an_event_list_compiles_its_patterns_over_several_turns() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    for n in 0..40 {
+        ask(&mut world, conn, &format!("PUT /v1/event/fire/x?node=%7Cn{n}"), "");
+    }
+    (0..2000).for_each(|n| drop(pattern::compile(&format!("evicts-{n}"))));
+    world.bytes(conn, b"GET /v1/event/list HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    for _ in 0..200 {
+        let built = pattern::built();
+        world.turn();
+        world.apply();
+        assert!(pattern::built() - built <= 3);
+    }
+    assert_eq!(String::from_utf8_lossy(&world.take_bytes(conn)).matches("NodeFilter").count(), 40);
+}
