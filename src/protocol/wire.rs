@@ -7,30 +7,29 @@
 //! | `Ask` | body | answered with |
 //! |---|---|---|
 //! | `Hello` | `Hello` | `Welcome` |
-//! | `Write` | `kv::ops::Write`, an archive | `Reply`: one reply for each operation |
-//! | `Read`, `ReadLocal` | `kv::ops::Query`, an archive | `Reply` |
-//! | `OpenSession` | `core::Open` | `Reply` with the session's id |
+//! | `Write` | `ops::Write`, an archive | `Reply`: one reply for each operation |
+//! | `Read`, `ReadLocal` | `ops::Query`, an archive | `Reply` |
+//! | `OpenSession` | `Open` | `Reply` with the session's id |
 //! | `CloseSession` | session u64 | `Reply` |
-//! | `Watch` | `kv::ops::History`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
+//! | `Watch` | `ops::History`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
 //! | `CancelWatch` | request number of the `Watch`, u64 | `WatchEnded` under that number |
 //! | `KeepAlive` | lease u64 | `Reply` to a query for that lease |
 //! | `Ping` | anything | `Pong` |
 //!
-//! Any of them may be answered with `Error` instead. Requests carry a number below `REQUEST_MAX` that the client
-//! chooses; the reply carries it back. Replies come in any order: a read does not wait for a write that was sent
-//! before it. Within an exactly-once session the numbers of writes follow without a gap, from 1 or above, and a
-//! write that is sent again keeps its number; other requests need numbers apart from those.
+//! The server may answer any request with `Error`. The client gives each request a number below `REQUEST_MAX`, and the reply
+//! repeats it. Replies come in any order: a read does not wait for an earlier write. Within an exactly-once session, writes have
+//! consecutive numbers starting at 1 or above, and a retried write keeps its number. Other requests must use other numbers.
 
-/// Bytes of the head.
+/// The length of the head in bytes.
 pub const HEAD: usize = 16;
 
-/// Where the kind stands in it.
+/// The offset of the kind in the head.
 pub const KIND: usize = 5;
 
-/// The only version there is.
+/// The protocol version.
 pub const VERSION: u8 = 1;
 
-/// The longest body: with its envelope it fits a batch of the log.
+/// The maximum length of a body. With its envelope, such a body fits into one batch of the log.
 pub const BODY_MAX: u32 = (1 << 20) - 1024;
 
 /// Request numbers are below this.
@@ -55,7 +54,7 @@ pub enum Ask {
     /// A watch over a range of keys, from a revision.
     Watch = 7,
     CancelWatch = 8,
-    /// A lease's holder is alive.
+    /// Renews a lease.
     KeepAlive = 9,
     /// Answered at once, by this node alone.
     Ping = 10,
@@ -66,12 +65,12 @@ pub enum Ask {
 #[repr(u8)]
 pub enum Say {
     Welcome = 64,
-    /// The realm's replies, verbatim: see `realms::reply`.
+    /// The realm's replies, verbatim: see `reply`.
     Reply = 65,
     /// `code u16 | text`: the request was not carried out, unless the code is `Fault::Unknown`. Codes below
-    /// `FAULTS` are those of `realms::reply::Status`.
+    /// `FAULTS` are those of `reply::Status`.
     Error = 66,
-    /// Events of the watch that `request` opened: groups of `kv::ops`.
+    /// Events of the watch that `request` opened: groups of `ops`.
     Event = 67,
     /// The watch that `request` opened has ended: `code u16 | zero u16 | zero u32 | revision u64`. Events below
     /// the revision have been sent; a new watch may go on from it. Code 0: it was cancelled.
@@ -81,24 +80,24 @@ pub enum Say {
     LeaseGone = 70,
 }
 
-/// Codes from here on are the door's own.
+/// The first error code of the door. Lower codes belong to the realm.
 pub const FAULTS: u16 = 1024;
 
 /// Why the door failed a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u16)]
 pub enum Fault {
-    #[error("the frame is no such request as its kind says")]
+    #[error("the body does not match the kind of the frame")]
     Malformed = FAULTS,
-    #[error("this server knows no such kind of request; a newer one may")]
+    #[error("this server does not support the request; a newer one may")]
     UnknownKind = FAULTS + 1,
-    #[error("it may or may not have been carried out; send it again in its session, or look")]
+    #[error("the write may or may not have been carried out; retry it in its session, or read the key")]
     Unknown = FAULTS + 2,
     #[error("no quorum confirmed the read in time; ask again")]
     Unconfirmed = FAULTS + 3,
     #[error("too many watches on this connection or server; cancel some")]
     TooManyWatches = FAULTS + 4,
-    /// Of servers up to 0.2.0.
+    /// Only servers up to 0.2.0 send this.
     #[error("the watch's events were not read fast enough; open it again from the revision given")]
     WatchTooSlow = FAULTS + 5,
     #[error("the request's number is taken by a watch, or out of range")]
@@ -118,7 +117,7 @@ pub enum Fault {
 /// A frame's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Of the body.
+    /// The length of the body.
     pub length: u32,
     pub kind: u8,
     pub flags: u16,
@@ -134,13 +133,13 @@ pub struct Head {
 pub struct Hello {
     /// The exactly-once session that writes on this connection belong to; 0 for none.
     pub session: u64,
-    /// As granted when it was opened.
+    /// The session's time to live, as the server granted it.
     pub ttl_ms: u32,
-    /// The highest revision that any server has shown this client: nothing older is answered from local state.
+    /// The highest revision that this client has seen. The server does not answer local reads from an older state.
     pub seen: u64,
 }
 
-/// The answer.
+/// The server's response to `Hello`.
 ///
 /// ```text
 /// 0 body_max u32 | 4 zero u32 | 8 zero u64
@@ -151,7 +150,7 @@ pub struct Welcome {
     pub body_max: u32,
 }
 
-/// Why the connection cannot go on: where the next frame begins is not known, or not to be trusted.
+/// An invalid head. The connection must close, because the start of the next frame is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error("frame version {0}, this build speaks {VERSION}")]
@@ -164,7 +163,7 @@ pub enum Malformed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Front<'a> {
     Frame(Head, &'a [u8]),
-    /// Less than a frame: it needs this many bytes in all as far as is known.
+    /// The frame is incomplete. It needs at least this many bytes in total.
     Need(usize),
 }
 
@@ -216,7 +215,7 @@ impl Hello {
         body
     }
 
-    /// `None`: something else. More bytes than known are a newer client's and ignored.
+    /// Returns `None` if the body is not a `Hello`. Ignores extra bytes, which a newer client may send.
     pub fn decode(body: &[u8]) -> Option<Hello> {
         let body = body.first_chunk::<32>().filter(|body| body[..8] == MAGIC)?;
         let session = u64::from_le_bytes(body[8..16].try_into().ok()?);
@@ -268,7 +267,7 @@ impl Head {
     }
 }
 
-/// Takes one frame off the front. `Err`: hang up.
+/// Removes one frame from the start of the input. After an error, the caller must close the connection.
 pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<Front<'a>, Malformed> {
     let Some((head, rest)) = input.split_first_chunk::<HEAD>() else { return Ok(Front::Need(HEAD)) };
     let head = Head::decode(head, max)?;
@@ -294,7 +293,7 @@ pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request: u64, write: impl FnO
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// A body that is one number.
+/// Decodes a body that consists of one number.
 pub fn number(body: &[u8]) -> Option<u64> {
     body.try_into().ok().map(u64::from_le_bytes)
 }
