@@ -87,11 +87,11 @@ pub const FAULTS: u16 = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u16)]
 pub enum Fault {
-    #[error("the body does not match the kind of the frame")]
+    #[error("the frame is no such request as its kind says")]
     Malformed = FAULTS,
-    #[error("this server does not support the request; a newer one may")]
+    #[error("this server knows no such kind of request; a newer one may")]
     UnknownKind = FAULTS + 1,
-    #[error("the write may or may not have been carried out; retry it in its session, or read the key")]
+    #[error("it may or may not have been carried out; send it again in its session, or look")]
     Unknown = FAULTS + 2,
     #[error("no quorum confirmed the read in time; ask again")]
     Unconfirmed = FAULTS + 3,
