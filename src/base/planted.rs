@@ -241,6 +241,38 @@ bugs! {
     KeepLocks = "keep-locks",
     /// Catalog: the checks of a dead server are not reassigned.
     KeepOwners = "keep-owners",
+    /// Checkpoint: the root is written before the last strips are durable.
+    RootBeforeStrips = "root-before-strips",
+    /// Checkpoint: a failed write of a strip counts as done.
+    ForgiveFailedStrip = "forgive-failed-strip",
+    /// Checkpoint: a leaf is collected after a later change.
+    CollectLaterChange = "collect-later-change",
+    /// Checkpoint: the right half of a split does not count as changed.
+    ForgetSplit = "forget-split",
+    /// Checkpoint: a removed leaf stays in the index.
+    KeepRemovedLeaf = "keep-removed-leaf",
+    /// Checkpoint: a leaf keeps the notes that it had in the previous checkpoint.
+    KeepOldNotes = "keep-old-notes",
+    /// Checkpoint: pages are written before the cluster has reached their feature level.
+    PagesTooEarly = "pages-too-early",
+    /// Checkpoint: a strip is used again although an older root still needs it.
+    ReuseStripEarly = "reuse-strip-early",
+    /// Checkpoint: the log is recycled up to the newest root instead of the log's base.
+    RecycleToNewestRoot = "recycle-to-newest-root",
+    /// Checkpoint: log and roots are given up before the superblock with the new base is durable.
+    RecycleBeforeSuper = "recycle-before-super",
+    /// Checkpoint: a node that has fallen back to an older root uses the strips of the newest one.
+    StripsOfNewestRoot = "strips-of-newest-root",
+    /// Checkpoint: an abandoned checkpoint frees strips that the previous one needs.
+    FreeWhenAbandoned = "free-when-abandoned",
+    /// Checkpoint: the cleaner moves a leaf that has changed since the checkpoint began.
+    MoveChangedLeaf = "move-changed-leaf",
+    /// Checkpoint: the leaves of a transaction's else branch are not requested in advance.
+    WantThenOnly = "want-then-only",
+    /// Checkpoint: a leaf's entry keeps the number of records that it had in the previous checkpoint.
+    KeepOldCount = "keep-old-count",
+    /// Checkpoint: a table's digest starts from zero after a load.
+    DigestAnew = "digest-anew",
     /// Machine: the stored result of a request depends on whether its client waits on this node.
     ResultByWaiter = "result-by-waiter",
     /// Core: each result loaded from a snapshot is stored in the slot of the next request.
@@ -401,6 +433,13 @@ impl Bug {
         matches!(
             self,
             Bug::ResultByWaiter
+                | Bug::CollectLaterChange
+                | Bug::ForgetSplit
+                | Bug::KeepRemovedLeaf
+                | Bug::KeepOldNotes
+                | Bug::MoveChangedLeaf
+                | Bug::WantThenOnly
+                | Bug::FreeWhenAbandoned
                 | Bug::ShiftResults
                 | Bug::ServeGoneSession
                 | Bug::StaleGuard

@@ -155,7 +155,9 @@ pub enum File {
     Super,
     /// A log segment, by its number.
     Segment(u32),
-    /// The snapshot at an index.
+    /// Strips of checkpoints, by the file's number.
+    Pages(u32),
+    /// The snapshot at an index, or the root of the checkpoint there.
     Snapshot(Index),
     /// A second file for the same index: a damaged snapshot is kept until its replacement is loaded.
     Twin(Index),
@@ -166,8 +168,13 @@ impl File {
     pub fn snapshot(self) -> Option<Index> {
         match self {
             File::Snapshot(index) | File::Twin(index) => Some(index),
-            File::Super | File::Segment(_) => None,
+            File::Super | File::Segment(_) | File::Pages(_) => None,
         }
+    }
+
+    /// Whether writes may extend the file.
+    pub fn grows(self) -> bool {
+        !matches!(self, File::Super | File::Segment(_))
     }
 }
 
@@ -176,6 +183,7 @@ impl fmt::Display for File {
         match self {
             File::Super => write!(f, "super"),
             File::Segment(n) => write!(f, "segment-{n:05}"),
+            File::Pages(n) => write!(f, "pages-{n:05}"),
             File::Snapshot(index) => write!(f, "snapshot-{:020}", index.0),
             File::Twin(index) => write!(f, "twin-{:020}", index.0),
         }
@@ -227,8 +235,8 @@ pub enum DiskEvent {
 
 /// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may complete in any order.
 pub trait Disk {
-    /// Writes the pages of `block` at `offset`; the answer comes when they are on stable media. Only snapshot files are
-    /// written at their end, and grow by it.
+    /// Writes the pages of `block` at `offset`; the answer comes when they are on stable media. Only snapshot and page
+    /// files are written at their end, and grow by it.
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block);
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize);
     /// Creates a file of exactly `len` bytes of written zeros, so that later writes change no metadata. If it fails, no
@@ -257,6 +265,19 @@ pub trait Media {
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault>;
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault>;
     fn remove(&mut self, file: File) -> Result<(), DiskFault>;
+    /// With a reader, a node may serve before its whole checkpoint is in memory.
+    fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
+        None
+    }
+}
+
+/// Blocking reads of page files, for the rare leaf that is needed before it was requested. Any thread may call it.
+pub trait PageReader: Send + Sync {
+    /// Fills `into`, which must be whole pages.
+    fn read(&self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault>;
+    /// A page is damaged, but the state is in use already. Starts the node again, without a reader: it then reads the whole
+    /// checkpoint first, and can fall back to an older one or to a peer. If this call returns, the caller must stop the node.
+    fn start_over(&self, why: &str);
 }
 
 /// The result of a turn of a stage, or of all stages of an event loop.

@@ -177,6 +177,12 @@ impl Dir {
             if file.snapshot().is_some() && self.take_spare(file)? {
                 return Ok(());
             }
+            // From now on, snapshot files are mostly small roots. The page files need the space of the spare.
+            if matches!(file, ports::File::Pages(_))
+                && self.spare().metadata().is_ok_and(|spare| spare.len() > CUT)
+            {
+                fs::remove_file(self.spare())?;
+            }
             // A half-written file would take space that a snapshot may need.
             self.fill(file, len, shares).inspect_err(|_| drop(fs::remove_file(self.unfinished(file))))
         };
@@ -190,12 +196,18 @@ impl Dir {
     }
 
     /// Removes the file's name. Each `cut` of the result frees some of its bytes. A snapshot becomes the spare instead, if there
-    /// is none.
+    /// is none. Beside page files, only a small one does.
     pub fn leave(&self, file: ports::File) -> Result<Option<Leaving>, DiskFault> {
         let path = self.path.join(format!("{file}.left{UNFINISHED}"));
         let attempt = || {
             self.check_writable()?;
-            if file.snapshot().is_some() && !self.spare().try_exists()? {
+            let is_too_large = || {
+                io::Result::Ok(
+                    self.path_of(ports::File::Pages(0)).try_exists()?
+                        && self.path_of(file).metadata()?.len() > CUT,
+                )
+            };
+            if file.snapshot().is_some() && !self.spare().try_exists()? && !is_too_large()? {
                 fs::rename(self.path_of(file), self.spare())?;
                 self.sync()?;
                 return Ok(None);
@@ -395,6 +407,7 @@ fn parse(name: &str) -> Option<ports::File> {
         None if name == "super" => ports::File::Super,
         None => return None,
         Some(("segment", n)) => ports::File::Segment(n.parse().ok()?),
+        Some(("pages", n)) => ports::File::Pages(n.parse().ok()?),
         Some(("snapshot", n)) => ports::File::Snapshot(Index(n.parse().ok()?)),
         Some(("twin", n)) => ports::File::Twin(Index(n.parse().ok()?)),
         Some(_) => return None,
@@ -478,6 +491,7 @@ mod tests {
         for file in [
             ports::File::Super,
             ports::File::Segment(7),
+            ports::File::Pages(7),
             ports::File::Snapshot(index),
             ports::File::Twin(index),
         ] {

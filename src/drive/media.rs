@@ -1,9 +1,10 @@
 //! `Media` on real files, for the tools and for recovery before a loop runs.
 
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 
-use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::ports::{DiskFault, File, Media, PageReader};
 use quorate_base::{Block, PAGE};
 
 use crate::dir::{Dir, fault};
@@ -68,6 +69,32 @@ impl Media for Files {
     fn remove(&mut self, file: File) -> Result<(), DiskFault> {
         self.open = self.open.take().filter(|(name, _)| *name != file);
         self.dir.remove(file)
+    }
+
+    fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
+        std::env::var_os(LOAD_ALL).is_none().then(|| self.dir.clone() as Arc<dyn PageReader>)
+    }
+}
+
+/// If this environment variable is set, a node reads and checks its whole checkpoint before it serves.
+const LOAD_ALL: &str = "QUORATE_LOAD_ALL";
+
+impl PageReader for Dir {
+    fn read(&self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
+        self.open_file(file)
+            .and_then(|open| open.read_exact_at(into, offset))
+            .map_err(|e| fault("read", file, offset, e))
+    }
+
+    /// The process keeps its id, so a supervisor notices nothing. To its peers and its disk, this is a crash.
+    fn start_over(&self, why: &str) {
+        tracing::error!(
+            "{why}; starting again, to load an older checkpoint or to fetch the state from a peer"
+        );
+        let failure = crate::memory::this_program().env(LOAD_ALL, "1").exec();
+        tracing::error!(
+            "cannot execute the binary again: {failure}; start this node with {LOAD_ALL}=1 in its environment"
+        );
     }
 }
 

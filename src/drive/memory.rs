@@ -56,14 +56,20 @@ pub fn use_huge_pages() {
     if std::env::var_os(VARIABLE).is_some_and(|value| is_told(&value)) {
         return;
     }
-    let mut args = std::env::args_os();
     let (name, value) = tuning();
+    let why = this_program().env(name, value).exec();
+    eprintln!("quorate: continuing without huge pages: cannot re-execute the binary: {why}");
+}
+
+/// The command that has started this process.
+pub fn this_program() -> Command {
+    let mut args = std::env::args_os();
     let mut again = Command::new("/proc/self/exe");
     if let Some(own) = args.next() {
         again.arg0(own);
     }
-    let why = again.args(args).env(name, value).exec();
-    eprintln!("quorate: continuing without huge pages: cannot re-execute the binary: {why}");
+    again.args(args);
+    again
 }
 
 /// Starts the thread that touches the heap's new memory. `heed` wakes it.

@@ -46,7 +46,7 @@ fn available(dir: &Path, taken: u64) -> io::Result<u64> {
 /// The size of a node's own files. Other files there count as those of other programs.
 fn taken(dir: &Path) -> u64 {
     let own = |name: &[u8]| {
-        ["segment-", "snapshot-", "super", "spare", "lock", "key"]
+        ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"]
             .iter()
             .any(|own| name.starts_with(own.as_bytes()))
     };

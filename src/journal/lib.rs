@@ -10,6 +10,7 @@ mod format;
 mod frame;
 pub mod layout;
 mod log;
+pub mod pages;
 pub mod parcel;
 mod recover;
 mod room;

@@ -78,6 +78,34 @@ pub enum StoreIn {
     SnapshotRemove {
         index: Index,
     },
+    /// A checkpoint of about `whole` bytes begins. With an allowance, the log may grow by only so many bytes meanwhile.
+    CheckpointBegin {
+        index: Index,
+        whole: u64,
+        allowance: Option<u64>,
+    },
+    /// The next strip of that checkpoint.
+    Strip {
+        index: Index,
+        number: u64,
+        block: Block,
+    },
+    /// All strips are durable: write the root, which lists these strips. `SnapshotSealed` answers.
+    CheckpointRoot {
+        base: Base,
+        strips: Vec<u64>,
+        manifest: Vec<u8>,
+    },
+    /// Read a range of the stream of the checkpoint that was kept last. `SnapshotBytes` answers.
+    PagesRead {
+        ticket: u64,
+        at: u64,
+        len: usize,
+    },
+    /// A peer's state has replaced this node's, so the next checkpoint builds on none.
+    PagesForget,
+    /// The process is about to end: write checkpoints at full speed.
+    Hurry,
 }
 
 /// How long a snapshot waits before its next piece, in thousandths of the usual delay. While the log has room, its writes
@@ -132,6 +160,14 @@ pub enum StoreOut {
     SnapshotWritten {
         index: Index,
         ease: Ease,
+    },
+    /// A strip of the checkpoint is on the disk.
+    StripWritten {
+        index: Index,
+    },
+    /// The disk no longer returns this strip of the newest checkpoint as it was written.
+    StripDamaged {
+        number: u64,
     },
     SnapshotSealed {
         index: Index,

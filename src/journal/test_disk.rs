@@ -49,7 +49,7 @@ impl TestDisk {
         let into = self.files.get_mut(&file).expect("written after it was created");
         let end = offset as usize + bytes.len();
         if into.len() < end {
-            assert!(file.snapshot().is_some(), "{file} is written beyond its end");
+            assert!(file.grows(), "{file} is written beyond its end");
             into.resize(end, 0);
         }
         into[offset as usize..end].copy_from_slice(bytes);

@@ -1,14 +1,15 @@
 //! The apply stage: applies decided batches to the state, sends outcomes and changes to the edges, answers reads, and saves and
-//! loads snapshots. Every turn does a bounded slice of each.
+//! loads snapshots and checkpoints. Every turn does a bounded slice of each.
 
 mod alarms;
+mod checkpoints;
 mod images;
 pub mod reads;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use images::Replay;
+use images::{Load, Replay};
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
@@ -20,10 +21,11 @@ use quorate_realms::{Effects, Stamp};
 use quorate_state::{Command, Envelope};
 use reads::Answering;
 
+use crate::checkpoints::{Checkpointer, Filling, Setup, Tickets};
 use crate::lane::{self, Rx, Tx};
-use crate::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Reads, Standing};
+use crate::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Pickup, Reads, Standing};
 use crate::reads_after::ReadsAfter;
-use crate::snapshots::{Loading, Saving};
+use crate::snapshots::Saving;
 
 /// Commands applied in one turn: half a millisecond of small writes.
 pub const COMMANDS_PER_TURN: usize = work::TURN / work::COMMAND;
@@ -58,6 +60,10 @@ pub struct Apply {
     copied: u64,
     work: usize,
     applied: Index,
+    /// The point after the last applied batch.
+    last: Base,
+    /// The time of this turn.
+    now: Nanos,
     /// By lane: local reads that wait for a write that is not applied yet.
     reads_after: Vec<ReadsAfter>,
     /// A part of a batch's outcomes was sent early, and has taken room in the edges' lanes.
@@ -73,7 +79,15 @@ pub struct Apply {
     tick_at: Nanos,
     saving: Option<Saving>,
     replay: Replay,
-    loading: Option<Loading>,
+    loading: Option<Load>,
+    setup: Setup,
+    checkpointer: Checkpointer,
+    /// After a start: reads the leaves that are still on disk. It has requested those of all batches up to `looked_ahead`.
+    filling: Option<Filling>,
+    looked_ahead: Index,
+    tickets: Tickets,
+    /// Backups that wait for the end of a batch.
+    pickups: Vec<Pickup>,
     effects: Effects,
     /// Outcomes of this turn by lane, changes of this turn, own sequences applied.
     outcomes: Vec<Outcomes>,
@@ -136,6 +150,8 @@ impl Apply {
             copied: 0,
             work: 0,
             applied: base.index,
+            last: base,
+            now: Nanos(0),
             reads_after,
             sent_early: false,
             waiting: BTreeMap::new(),
@@ -147,6 +163,12 @@ impl Apply {
             saving: None,
             replay: Replay::default(),
             loading: None,
+            setup: Setup::default(),
+            checkpointer: Checkpointer::new(&Setup::default()),
+            filling: None,
+            looked_ahead: Index(0),
+            tickets: Tickets::default(),
+            pickups: Vec::new(),
             effects: Effects::default(),
             outcomes,
             changes: Changes::default(),
@@ -210,7 +232,7 @@ impl Apply {
             self.queue.len(),
             self.stateless,
             self.loading.as_ref().map(|loading| loading.base().index),
-            self.saving.as_ref().map(|saving| saving.base().index),
+            self.saving.as_ref().map(|saving| saving.base().index).or(self.checkpointer.running()),
             self.halted
         )
     }
@@ -226,8 +248,12 @@ impl Apply {
 
     /// The digest of the state at `applied`; `None` while a batch is only partly applied, or a snapshot is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        let whole = self.at.offset == 0 && !self.at.again;
-        (whole && self.loading.is_none() && !self.stateless).then(|| self.machine.digest())
+        (self.is_between_batches() && self.loading.is_none() && !self.stateless)
+            .then(|| self.machine.digest())
+    }
+
+    fn is_between_batches(&self) -> bool {
+        self.at.offset == 0 && !self.at.again
     }
 
     /// Whether a lane has input. Reads that wait for the state to load do not count.
@@ -258,6 +284,7 @@ impl Apply {
     }
 
     pub fn turn(&mut self, now: Nanos) -> Turn {
+        self.now = now;
         let settled = self.lanes.order.0.settle();
         if self.halted {
             let deadline = if settled { Nanos::MAX } else { now.plus(lane::RETRY) };
@@ -291,10 +318,14 @@ impl Apply {
             due_at = self.propose_due();
         }
         self.save_some(now);
+        self.freeze_for_backups();
+        let checkpoint_at =
+            if self.lanes.order.0.room() > 4 { self.turn_checkpoints() } else { now.plus(lane::RETRY) };
         let more = !self.queue.is_empty() || self.owes_answers();
-        let more = more && self.serves() && self.others_have_room();
+        let more = more && self.serves() && self.others_have_room() && !self.awaits_leaves();
         let more = more || !self.jumped.is_empty() || !was_open && self.is_open();
         let save_at = if self.lanes.order.0.room() > 4 { self.save_at() } else { now.plus(lane::RETRY) };
+        let save_at = save_at.min(checkpoint_at);
         let again = std::mem::take(&mut self.told) || more && !self.halted || save_at <= now;
         let waits = !self.queue.is_empty() || self.must_answer() || self.owes_answers();
         let waits = waits && self.serves() || !self.lanes.order.0.settle();
@@ -369,9 +400,9 @@ impl Apply {
                     self.ticks = self.ticks.max(at);
                     self.touch(from, ids);
                 }
-                ApplyIn::Load { base, length } => self.load(base, length),
-                ApplyIn::SnapshotBytes { index, offset, block } => {
-                    self.on_snapshot_bytes(index, offset, block)
+                ApplyIn::Load { base, length, is_local } => self.load(base, length, is_local),
+                ApplyIn::SnapshotBytes { ticket, index, offset, block } => {
+                    self.on_snapshot_bytes(ticket, index, offset, block)
                 }
                 ApplyIn::SnapshotWritten { index, ease } => {
                     if let Some(saving) = self.saving.as_mut().filter(|saving| saving.base().index == index) {
@@ -379,6 +410,10 @@ impl Apply {
                     }
                 }
                 ApplyIn::SnapshotSealed { index, verified } => self.on_sealed(index, verified),
+                ApplyIn::Checkpoint { above } => self.checkpointer.want(above),
+                ApplyIn::Freeze(pickup) => self.pickups.push(pickup),
+                ApplyIn::StripWritten { index } => self.checkpointer.on_written(index),
+                ApplyIn::StripDamaged { number } => self.checkpointer.on_damaged(number),
             }
         }
     }
@@ -443,8 +478,10 @@ impl Apply {
                 *budget = budget.saturating_sub(self.fresh_copies() * COMMANDS_PER_COPY);
             }
             let command = Command::take(&mut rest).ok_or_else(|| broken(batch))?;
-            if !self.apply_command(&stamp, &command)? {
-                self.at.again = true;
+            let applied =
+                self.with_leaves(&command, |apply| apply.apply_command(&stamp, &command)).transpose()?;
+            if applied != Some(true) {
+                self.at.again |= applied.is_some();
                 *budget = 0;
                 return Ok(false);
             }
@@ -538,13 +575,9 @@ impl Apply {
         if index.0.is_multiple_of(self.digest_every) {
             self.lanes.order.0.post(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
-        let ends_replay = self.ends_long_replay(batch);
-        if (batch.has(flag::SNAPSHOT) || ends_replay) && self.saving.is_none() {
-            let stale = planted::is(Bug::SnapshotWrongIndex) && self.queue.len() > 1;
-            let index = if stale { index.next() } else { index };
-            let whole = self.machine.weigh();
-            self.saving = Some(Saving::new(Base::of(batch.head()), self.machine.freeze(index), whole));
-        }
+        self.last = Base::of(batch.head());
+        self.save_after(batch);
+        self.freeze_for_backups();
     }
 
     /// Leader: proposes the commands of expired timers. Returns when to look again.

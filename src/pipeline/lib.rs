@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`edge`] | serves client connections through the doors |
 //! | [`order`] | gathers commands into batches and drives the consensus algorithm |
-//! | [`store`] | writes the log and the snapshots |
+//! | [`store`] | writes the log, the snapshots and the checkpoints |
 //! | [`peer`] | exchanges messages with other nodes |
 //! | [`apply`] | applies committed batches to the state and answers reads |
 //!
@@ -17,6 +17,7 @@
 //! stages.
 
 pub mod apply;
+pub mod checkpoints;
 pub mod edge;
 pub mod lane;
 pub mod layout;

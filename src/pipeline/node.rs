@@ -9,6 +9,7 @@ use quorate_realms::machine::{Machine, NEWEST};
 use quorate_replica::{Found, Options, Replica, Standing, Timing};
 
 use crate::apply::{Apply, ApplyLanes};
+use crate::checkpoints::{CheckpointLimits, Setup};
 use crate::edge::{self, Edge};
 use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, silent};
 use crate::layout::{Endpoint, Stage};
@@ -33,6 +34,7 @@ pub struct Core {
 pub struct Tuning {
     pub timing: Timing,
     pub order: OrderLimits,
+    pub checkpoints: CheckpointLimits,
     /// Limits for the batches in flight to one follower.
     pub window_bytes: usize,
     pub window_count: usize,
@@ -57,6 +59,7 @@ impl Default for Tuning {
         Tuning {
             timing: Timing::default(),
             order: OrderLimits::default(),
+            checkpoints: CheckpointLimits::default(),
             window_bytes: 8 << 20,
             window_count: 64,
             owed_bytes: 64 << 20,
@@ -125,7 +128,7 @@ impl Core {
                 configs.extend(log.read(media, slot.index, 1)?);
             }
         }
-        let SnapshotFiles { fit, rest, files } = snapshot_files::look(media, cluster, &log)?;
+        let SnapshotFiles { fit, rest, files, pages } = snapshot_files::look(media, cluster, &log)?;
         let stateless = base.index.0 > 0 && fit.is_empty();
         let others = fit.iter().map(|(base, _)| base.index).chain(rest);
         let debris = others.filter(|&index| index != base.index).collect();
@@ -200,6 +203,13 @@ impl Core {
         machine.kv_mut().compact_by_itself(tuning.kv_compacts);
         machine.reap_every(tuning.reap_every);
         let mut apply = Apply::new(machine, node, boot, base, tuning.digest_every, lanes);
+        apply.set_checkpoints(Setup {
+            limits: tuning.checkpoints,
+            strip_bytes: log.params().strip_bytes(),
+            volume: order.volume(),
+            roots: pages.roots.iter().map(|(_, root)| root.index).collect(),
+            reader: media.page_reader(),
+        });
         apply.open_at(if commit.0 > 0 { commit } else { Index(u64::MAX) });
         apply.set_read_visits(tuning.read_visits);
         apply.expect(standing.last, tuning.order.snapshot_bytes);
@@ -207,7 +217,7 @@ impl Core {
         let mut peers = Peers::new(me, cluster, standing, peer_from_order, peer_to_order);
         // Other nodes may connect before order's first turn.
         peers.know(Roll(order.replica().config().clone()), order.replica().keys());
-        let store = Store::new(log, files, store_from_order, store_to_order);
+        let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages);
         Ok((Core { peers, order, store, apply, last_turns: LastTurns::default() }, ends, operator))
     }
 

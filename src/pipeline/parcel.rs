@@ -12,6 +12,7 @@ pub use quorate_realms::Member;
 use quorate_realms::catalog;
 use quorate_realms::kv::Picture;
 use quorate_realms::tree;
+use quorate_state::snapshot::{Measure, View};
 
 /// Edge to order: commands stamped by one edge lane, ready for the log.
 #[derive(Debug, Default)]
@@ -46,6 +47,14 @@ pub struct Reads {
     pub items: Vec<ReadItem>,
     /// The queries, one after the other, each encoded as its realm defines.
     pub queries: Vec<u8>,
+}
+
+impl Reads {
+    /// The query of an item.
+    pub fn query(&self, at: usize) -> &[u8] {
+        let begin = at.checked_sub(1).map_or(0, |before| self.items[before].end as usize);
+        &self.queries[begin..self.items[at].end as usize]
+    }
 }
 
 /// Order and apply to one edge.
@@ -124,14 +133,22 @@ pub enum ApplyIn {
     Room(u64),
     /// Leader only: sessions and leases that sent a sign of life to node `from`, and the cluster's time when it came.
     Touches { from: NodeId, at: Nanos, ids: Vec<(u8, u64)> },
-    /// Replace the state by the snapshot at this base.
-    Load { base: Base, length: u64 },
+    /// Replace the state by the snapshot at this base. `is_local`: it was on this disk at the start.
+    Load { base: Base, length: u64, is_local: bool },
     /// Bytes of that snapshot, as asked for by `ApplyOut::Store`.
-    SnapshotBytes { index: Index, offset: u64, block: Block },
+    SnapshotBytes { ticket: u64, index: Index, offset: u64, block: Block },
     /// A chunk of the snapshot that apply writes is on the disk.
     SnapshotWritten { index: Index, ease: Ease },
     /// A snapshot that apply wrote was read back.
     SnapshotSealed { index: Index, verified: bool },
+    /// A checkpoint is due, unless one above this index has begun.
+    Checkpoint { above: Index },
+    /// Freeze the state for a backup, once all of it is in memory.
+    Freeze(Pickup),
+    /// A strip of the checkpoint that apply writes is on the disk.
+    StripWritten { index: Index },
+    /// The next checkpoint must write the contents of this strip again.
+    StripDamaged { number: u64 },
 }
 
 /// Apply to order.
@@ -143,7 +160,9 @@ pub enum ApplyOut {
     Due { count: u32, commands: Vec<u8> },
     /// Work for the store: chunks of a snapshot, or reads of one.
     Store(StoreIn),
-    /// A snapshot at this base is on the disk and verified; `length` is that of its file.
+    /// A checkpoint has begun. It ends like a snapshot, with one of the next two messages.
+    Saving { index: Index },
+    /// A snapshot at this base is on the disk and verified; `length` is what a peer has to fetch.
     Snapshot { base: Base, length: u64 },
     /// A snapshot was given up, or could not be read back as written: its file is useless.
     SnapshotLost { index: Index },
@@ -171,6 +190,39 @@ pub enum Ask {
     /// Change the members, step by step; answered when the last step is committed. An empty list cancels the current plan.
     Members(Vec<quorate_base::Step>),
     Snapshot,
+    Freeze(Pickup),
+}
+
+/// The state after a batch, to be written as a snapshot by any thread.
+pub struct FrozenState {
+    pub base: Base,
+    pub view: View,
+    pub measure: Measure,
+}
+
+/// Where the apply stage leaves a frozen state.
+#[derive(Clone, Default)]
+pub struct Pickup(std::sync::Arc<std::sync::Mutex<Option<FrozenState>>>);
+
+impl Pickup {
+    /// Whether the caller still waits.
+    pub fn is_awaited(&self) -> bool {
+        std::sync::Arc::strong_count(&self.0) > 1
+    }
+
+    pub fn leave(self, state: FrozenState) {
+        *self.0.lock().expect("no holder of this lock can panic") = Some(state);
+    }
+
+    pub fn take(&self) -> Option<FrozenState> {
+        self.0.lock().expect("no holder of this lock can panic").take()
+    }
+}
+
+impl std::fmt::Debug for Pickup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Pickup")
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -232,6 +284,8 @@ pub struct Status {
     /// This node was a member, and has been removed.
     pub removed: bool,
     pub room: RoomStatus,
+    /// The values of `CheckpointCounters`.
+    pub checkpoint: Vec<quorate_observe::Number>,
     /// Bytes of batches in memory that this disk has not written yet, and how long the first of them has waited.
     pub owes: u64,
     pub disk_lag: Nanos,

@@ -5,6 +5,7 @@
 
 use quorate_base::ports::{File, Media};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
+use quorate_journal::pages::{self, Root};
 use quorate_journal::parcel::Base;
 use quorate_journal::snapshot::{self, BadSnapshot, Sealed};
 use quorate_journal::{Log, OpenError};
@@ -19,15 +20,32 @@ pub struct SnapshotFiles {
     pub rest: Vec<Index>,
     /// All files. If there are two for one index, the better one comes last.
     pub files: Vec<File>,
+    pub pages: PageFiles,
 }
+
+/// The files that checkpoints consist of.
+#[derive(Debug, Default)]
+pub struct PageFiles {
+    /// The number and the length of each page file.
+    pub files: Vec<(u32, u64)>,
+    /// The snapshot files that are roots.
+    pub roots: Vec<(File, Root)>,
+}
+
+/// A sealed snapshot file: where the log continues, the length that a peer would fetch, and the root if it is one.
+pub type Found = (Base, u64, Option<Root>);
 
 /// Looks at every snapshot file. If the only usable ones have a format that this build does not know, nothing is damaged: the
 /// error names the build that can start here.
 pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
-    let mut files: Vec<File> = media.files()?.iter().map(|(file, _)| *file).collect();
+    let all = media.files()?;
+    let mut files: Vec<File> = all.iter().map(|(file, _)| *file).collect();
     files.retain(|file| file.snapshot().is_some());
     files.sort_by_key(|file| (file.snapshot(), matches!(file, File::Twin(_))));
     let mut snapshot_files = SnapshotFiles::default();
+    let number =
+        |&(file, len): &(File, u64)| if let File::Pages(nth) = file { Some((nth, len)) } else { None };
+    snapshot_files.pages.files = all.iter().filter_map(number).collect();
     let mut foreign = None;
     while let Some(file) = files.first().copied() {
         let index = file.snapshot().expect("all others were left out");
@@ -42,8 +60,13 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         let best = *pair.last().expect("there is at least one entry");
         snapshot_files.files.extend(pair);
         match sealed(media, cluster, best) {
-            Ok((base, length)) if continues(log, &base) => snapshot_files.fit.push((base, length)),
-            Ok(_) => snapshot_files.rest.push(index),
+            Ok((base, length, root)) => {
+                snapshot_files.pages.roots.extend(root.map(|root| (best, root)));
+                match continues(log, &base) {
+                    true => snapshot_files.fit.push((base, length)),
+                    false => snapshot_files.rest.push(index),
+                }
+            }
             Err(why) => {
                 tracing::warn!("{why}");
                 if matches!(why, BadSnapshot::Version { .. }) && index >= log.sup().marks.base.index {
@@ -59,16 +82,32 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
     }
 }
 
-fn sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<(Base, u64), BadSnapshot> {
+/// Reads the beginning and the end of a snapshot file, or all of a root. Repeats a read that fails: the fault may be transient.
+pub fn sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<Found, BadSnapshot> {
+    read_sealed(media, cluster, file).or_else(|_| read_sealed(media, cluster, file))
+}
+
+fn read_sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<Found, BadSnapshot> {
     let Sealed { trailer, base } = snapshot::look(media, cluster, file)?;
     let mut first = BlockMut::zeroed(PAGE);
     media.read(file, 0, first.bytes_mut())?;
-    let (known, wrote, here) = (state::VERSION, trailer.build, Build::this());
-    if let Some(found) = state::format_of(first.bytes()).filter(|&found| found != known) {
+    let (known, wrote, here) = (pages::VERSION, trailer.build, Build::this());
+    if let Some(found) =
+        state::format_of(first.bytes()).filter(|found| ![state::VERSION, known].contains(found))
+    {
         return Err(BadSnapshot::Version { file, found, known, wrote, here });
     }
-    let damaged = BadSnapshot::Damaged { file, what: "its seal does not record where the log continues" };
-    Ok((base.ok_or(damaged)?, trailer.length))
+    let damaged = |what| BadSnapshot::Damaged { file, what };
+    let base = base.ok_or(damaged("its seal does not record where the log continues"))?;
+    // A peer's image also begins with a root, but its strips follow in the same file.
+    if Root::length_of(first.bytes()).is_none_or(|length| snapshot::whole(length as u64) != trailer.length) {
+        return Ok((base, trailer.length, None));
+    }
+    let mut bytes = BlockMut::zeroed(trailer.length as usize);
+    media.read(file, 0, bytes.bytes_mut())?;
+    let root = Root::decode(bytes.bytes()).filter(|root| root.index == base.index);
+    let root = root.ok_or(damaged("it is the root of a checkpoint, and fails its checksum"))?;
+    Ok((base, root.image_length(), Some(root)))
 }
 
 /// Whether the log continues from that snapshot: it is the log's base, or the log has the batch after which it was taken.

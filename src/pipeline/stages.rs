@@ -253,7 +253,12 @@ impl Station for LoopStages {
         }
         // The order stage hands leadership over first. The other loops keep running until the drive stops them.
         let may_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
-        let Some(until) = self.stops_by.filter(|_| may_stop) else { return turn };
+        let Some(until) = &mut self.stops_by else { return turn };
+        if !may_stop {
+            *until = now.plus(STOP_TIMEOUT);
+            return turn;
+        }
+        let until = *until;
         let is_closed = self.store.as_mut().is_none_or(|store| {
             store.close();
             store.is_closed()

@@ -1,5 +1,5 @@
 //! The stage that owns the disk: it appends batches, acknowledges what is durable, cuts, repairs and recycles the log, and writes
-//! the superblock and the snapshot files.
+//! the superblock, the snapshot files and the page files.
 //!
 //! Several batches are in flight at a time. A batch is durable when its body and its frame are written, and it is acknowledged
 //! only together with all batches before it. A cut or restart waits for everything in flight, then for the superblock; before
@@ -7,6 +7,7 @@
 
 mod marks;
 mod ops;
+mod pages;
 mod reads;
 pub mod rig;
 mod snapshots;
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use marks::{Restart, Supers};
 use ops::{Op, Ops};
+use pages::Pages;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use quorate_base::{Epoch, Index, Nanos};
@@ -28,6 +30,7 @@ use snapshots::Snapshots;
 use space::Space;
 
 use crate::lane::{self, Rx, Tx};
+use crate::snapshot_files::PageFiles;
 
 /// The maximum number of answers that are held while order's lane is full; then no more input is taken.
 const OUT_MAX: usize = 64;
@@ -83,6 +86,7 @@ pub struct Store {
     supers: Supers,
     space: Space,
     snapshots: Snapshots,
+    pages: Pages,
     /// A disk operation has completed since the last turn.
     has_events: bool,
     /// The process is about to end: no more input is taken.
@@ -130,11 +134,17 @@ impl Store {
             supers: Supers::default(),
             space: Space::default(),
             snapshots: Snapshots::new(log.cluster(), snapshots),
+            pages: Pages::new(log.params().strip_bytes(), PageFiles::default()),
             has_events: false,
             closing: false,
             failed: false,
             log,
         }
+    }
+
+    /// Sets the page files and the roots that exist.
+    pub fn with_pages(self, found: PageFiles) -> Store {
+        Store { pages: Pages::new(self.log.params().strip_bytes(), found), ..self }
     }
 
     pub fn log(&self) -> &Log {
@@ -154,7 +164,12 @@ impl Store {
     /// Describes the work in progress.
     pub fn doing(&self) -> String {
         let waiting: String = format!("{:?}", self.waiting).chars().take(80).collect();
-        format!("store: waits with {waiting}; {}; {}", self.ops.doing(), self.snapshots.doing())
+        format!(
+            "store: waits with {waiting}; {}; {}; {}",
+            self.ops.doing(),
+            self.snapshots.doing(),
+            self.pages.doing()
+        )
     }
 
     /// Whether nothing is in flight and nothing waits.
@@ -189,7 +204,11 @@ impl Store {
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
             (Op::Create, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
+            (Op::Pages(step), result) => self.on_pages(step, result, disk),
             (Op::Snapshot(index, life, step), result) => {
+                if let snapshots::Step::Leave(file) = step {
+                    self.pages.on_removed(file);
+                }
                 self.snapshots.on_disk((index, life, step), result, &mut self.ops, disk, &mut self.out);
             }
             (_, Err(fault)) => self.fail(fault),
@@ -204,7 +223,7 @@ impl Store {
         }
         while self.out.len() < OUT_MAX && !self.closing {
             let Some(parcel) = self.waiting.take().or_else(|| self.rx.take()) else { break };
-            self.waiting = self.accept(parcel, disk);
+            self.waiting = self.accept(now, parcel, disk);
             if self.waiting.is_some() || self.failed {
                 break;
             }
@@ -218,7 +237,7 @@ impl Store {
         }
         let quiet = self.mark_when_idle(now, disk);
         let left = self.log.left(!self.is_blocked());
-        let check = self.snapshots.turn(now, left, &mut self.ops, disk);
+        let check = self.snapshots.turn(now, left, &mut self.ops, disk).min(self.turn_pages(now, disk));
         self.flush();
         let retry = if self.out.is_empty() { Nanos::MAX } else { now.plus(lane::RETRY) };
         let deadline = self.retry_at().min(quiet).min(check).min(retry);
@@ -227,7 +246,7 @@ impl Store {
     }
 
     /// Takes a parcel, or gives it back because it must wait.
-    fn accept(&mut self, parcel: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
+    fn accept(&mut self, now: Nanos, parcel: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match parcel {
             StoreIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
             StoreIn::Decided(commit) => self.log.commit = self.log.commit.max(commit),
@@ -261,7 +280,8 @@ impl Store {
             StoreIn::Recycle { below } => {
                 let base = self.log.sup().marks.base.index;
                 assert!(
-                    below <= self.supers.coming_base().unwrap_or(base).next(),
+                    below <= self.supers.coming_base().unwrap_or(base).next()
+                        || planted::is(Bug::RecycleBeforeSuper),
                     "recycling above the base"
                 );
                 self.recycle_below = below;
@@ -284,9 +304,13 @@ impl Store {
             | StoreIn::SnapshotRead { .. }
             | StoreIn::SnapshotKeep { .. }
             | StoreIn::SnapshotDrop { .. }
-            | StoreIn::SnapshotRemove { .. } => {
-                return self.snapshots.accept(parcel, &mut self.ops, disk);
-            }
+            | StoreIn::SnapshotRemove { .. } => return self.accept_snapshot(parcel, disk),
+            StoreIn::CheckpointBegin { .. }
+            | StoreIn::Strip { .. }
+            | StoreIn::CheckpointRoot { .. }
+            | StoreIn::PagesRead { .. }
+            | StoreIn::PagesForget
+            | StoreIn::Hurry => return self.accept_pages(now, parcel, disk),
         }
         None
     }
@@ -302,6 +326,7 @@ impl Store {
     fn recycle(&mut self) {
         let first_written = self.flight.front().map_or(Index(u64::MAX), |flight| flight.index);
         if self.recycle_below > self.log.sup().marks.base.index.next()
+            && !planted::is(Bug::RecycleBeforeSuper)
             || self.recycle_below <= self.log.first()
             || self.ops.touch_old_segments()
             || self.supers.moves_end()
@@ -309,9 +334,12 @@ impl Store {
             return;
         }
         let surplus = u64::from(planted::is(Bug::RecycleTooMuch)) * u64::from(self.log.params().slots());
-        let before = self.log.left(false);
-        self.log.recycle(Index(self.recycle_below.min(first_written).0 + surplus));
+        let newest = self.pages.newest_root().filter(|_| planted::is(Bug::RecycleToNewestRoot));
+        let (before, below) =
+            (self.log.left(false), newest.map_or(self.recycle_below, |root| root.index.next()));
+        self.log.recycle(Index(below.min(first_written).0 + surplus));
         self.snapshots.on_recycled(self.log.left(false) - before);
+        self.pages.on_recycled(self.log.left(false) - before);
         if first_written >= self.recycle_below {
             self.recycle_below = Index(0);
         }
@@ -325,10 +353,10 @@ impl Store {
             return;
         }
         let params = *self.log.params();
-        // How much may be written before the current snapshot makes progress.
+        // How much may be written before the current snapshot or checkpoint makes progress.
         let reserve = self.snapshots.reserve();
         let mut may_take = match reserve {
-            0 => u64::MAX,
+            0 => self.pages.log_may_take(self.log.taken()),
             _ => self.log.left(!self.is_blocked()).saturating_sub(reserve),
         };
         while let Some((_, batch)) = self.queue.front()
@@ -353,6 +381,7 @@ impl Store {
         self.writer = epoch;
         self.flight.push_back(Flight { index, epoch, bytes, left: writes.len() });
         self.flight_bytes += bytes;
+        self.pages.on_appended(bytes as u64);
         let frame = writes.len() - 1;
         for (nth, write) in writes.into_iter().enumerate() {
             let mut op = Op::Append { fence: self.fence, index };

@@ -1,7 +1,9 @@
-//! Statistics of the file system under the data directory: written by the drive every few seconds, read by the order stage and
-//! the admin door.
+//! Statistics of the data directory, which any thread may read. The drive measures the file system every few seconds, and the
+//! apply stage reports on checkpoints.
 
 use quorate_observe::Counter;
+
+use crate::checkpoints::CheckpointCounters;
 
 #[derive(Debug)]
 pub struct Volume {
@@ -10,13 +12,14 @@ pub struct Volume {
     pub taken: Counter,
     /// Bytes that the state may grow to within the bound.
     pub state: Counter,
+    pub checkpoints: CheckpointCounters,
 }
 
 impl Default for Volume {
     /// Before the first measurement: no bound.
     fn default() -> Volume {
-        let volume =
-            Volume { bound: Counter::default(), taken: Counter::default(), state: Counter::default() };
+        let [bound, taken, state] = Default::default();
+        let volume = Volume { bound, taken, state, checkpoints: CheckpointCounters::default() };
         volume.state.set(u64::MAX);
         volume
     }

@@ -18,7 +18,8 @@ pub use machine::{Applied, Halt, Machine};
 pub use quorate_base::Seat as Member;
 use quorate_base::{Index, Nanos};
 pub use quorate_protocol::reply::{self, Status};
-use quorate_state::{Command, Table, Trail};
+use quorate_state::checkpoint::Note;
+use quorate_state::{Command, Table, Trail, Wants};
 
 /// The log position and time at which a command is applied. It is the same on all replicas.
 #[derive(Clone, Copy, Debug, Default)]
@@ -141,6 +142,20 @@ pub trait Realm {
 
     /// Prefetches the records for the next queries.
     fn foresee_reads(&mut self, _queries: &[&[u8]]) {}
+
+    /// After a start, some leaves may still be on disk. Names those that the next turn of this command needs. Returns false if it
+    /// may need others, too. Those are then read with blocking calls, which is slow but changes no result.
+    fn wants(&self, _command: &Command<'_>, _wants: &mut Wants) -> bool {
+        true
+    }
+
+    /// Like `wants`, for a query.
+    fn query_wants(&self, _query: &[u8], _wants: &mut Wants) {}
+
+    /// For a table whose leaves may stay on disk after a start: selects the records that `rebuild` needs.
+    fn note(&self, _table: usize) -> Option<Note> {
+        None
+    }
 
     /// Answers a query from the current state, in the door's wire format. Returns `Flow::Again` if the budget in `mark` runs out.
     /// The caller must not apply commands or modify `out` until the query has finished.

@@ -1,5 +1,7 @@
 //! The combination of all realms. The apply stage drives it, snapshots store it, and replicas compare its digest.
 
+mod parts;
+
 use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
@@ -18,7 +20,10 @@ use super::v2::{self, V2};
 use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, reply};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
-pub const FEATURE: u16 = 2;
+pub const FEATURE: u16 = 3;
+
+/// From this level on, nodes write checkpoints instead of snapshots, and send them to each other.
+pub const CHECKPOINT_LEVEL: u16 = 3;
 
 /// The newest level that this build advertises.
 pub const NEWEST: u16 = if cfg!(feature = "next") { FEATURE_OF_TESTS } else { FEATURE };

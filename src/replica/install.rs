@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{BlockMut, Epoch, Index, Membership, Nanos, NodeId};
+use quorate_journal::pages::Root;
 use quorate_journal::parcel::{Base, StoreIn};
 use quorate_journal::snapshot;
 
@@ -33,6 +34,8 @@ pub struct Install {
     unwritten: u64,
     stage: Stage,
     progress_at: Nanos,
+    /// The file is the image of a checkpoint. Unlike a snapshot, it differs from node to node.
+    is_image: bool,
     /// The source has stopped answering: a new offer of the same snapshot continues the fetch.
     stalled: bool,
 }
@@ -68,8 +71,14 @@ impl Install {
             unwritten: 0,
             stage: Stage::Fetching,
             progress_at: Nanos(0),
+            is_image: false,
             stalled: false,
         }
+    }
+
+    /// Whether an offer is for the bytes that are being fetched.
+    fn is_same(&self, offer: &Install) -> bool {
+        (self.base, self.length) == (offer.base, offer.length) && (self.from == offer.from || !self.is_image)
     }
 }
 
@@ -115,7 +124,10 @@ impl Replica {
         }
         match &mut self.install {
             // The same snapshot, perhaps from a new leader: the bytes are identical, so continue the fetch.
-            Some(under_way) if under_way.base == offer.base && under_way.length == offer.length => {
+            Some(under_way) if under_way.is_same(&offer) => {
+                if under_way.from != from && under_way.offset == 0 {
+                    under_way.early.clear(); // The format is not known yet.
+                }
                 under_way.from = from;
                 under_way.stalled = false;
                 under_way.requested = under_way.offset; // Parts in flight are lost, or arrive twice.
@@ -187,6 +199,7 @@ impl Replica {
             return;
         }
         install.progress_at = now;
+        install.is_image |= offset == 0 && Root::length_of(&bytes).is_some();
         install.early.insert(offset, bytes);
         while let Some(bytes) = install.early.remove(&install.offset) {
             let mut block = BlockMut::with_capacity(bytes.len());

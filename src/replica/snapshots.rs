@@ -33,6 +33,8 @@ impl Replica {
             let pruned = self.snapshots.prune(self.log.base().index, in_use);
             self.out.extend(pruned.into_iter().map(Effect::Drop));
             self.answer_append();
+        } else if base.index != self.log.base().index && !self.snapshots().contains(&base) {
+            self.out.push(Effect::Drop(base.index)); // A peer's newer snapshot was installed meanwhile.
         }
         self.finish_step(now);
     }

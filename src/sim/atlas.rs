@@ -21,6 +21,9 @@ pub struct Atlas {
     pub sure: Index,
 }
 
+/// The page files are one region: all checkpoints of a node share them, and one damaged leaf costs the whole state.
+const PAGES: u64 = 5;
+
 /// Batches in a row that suffer the same kind of damage on one node.
 const STRETCH: u64 = 16;
 
@@ -77,6 +80,7 @@ impl Atlas {
             (Leave::Nothing, _) => false,
             (Leave::Everything, _) => true,
             (_, File::Super) => page / (COPY / PAGE) == self.spare_copy(),
+            (_, File::Pages(_)) => self.allows(PAGES),
             (_, File::Snapshot(index) | File::Twin(index)) => self.allows(index.0 << 8 | 1),
             (_, File::Segment(_)) => {
                 let here = &image[page * PAGE..][..PAGE];
@@ -98,6 +102,7 @@ impl Atlas {
             (Leave::Nothing, _) => false,
             (Leave::Everything, _) => true,
             (_, File::Super) => offset as usize / COPY == self.spare_copy(),
+            (_, File::Pages(_)) => self.allows(PAGES),
             (_, File::Snapshot(index) | File::Twin(index)) => self.allows(index.0 << 8 | 1),
             (_, File::Segment(_)) => region_of(bytes).is_some_and(|region| self.allows_region(region)),
         }

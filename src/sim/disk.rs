@@ -7,10 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, Epoch, Index, Nanos, PAGE, Rng};
 use quorate_journal::{Batch, BatchHead};
+use written::{Strips, Written};
 
 use crate::atlas::Atlas;
 use crate::notes::Notes;
@@ -115,6 +117,7 @@ enum Work {
 pub struct Copy {
     platter: BTreeMap<File, Vec<u8>>,
     notes: Notes,
+    strips: Strips,
 }
 
 /// One node's disk. It outlives the node's processes.
@@ -142,6 +145,7 @@ pub struct VirtualDisk {
     pub crashed: bool,
     /// The oracles' record of the writes that the disk reported as durable.
     pub notes: Notes,
+    pub written: Arc<Written>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub struck: BTreeSet<File>,
     /// Describes two overlapping writes that were in flight together. That is a bug, because either could win.
@@ -171,6 +175,7 @@ impl VirtualDisk {
             crash_in: None,
             crashed: false,
             notes: Notes::default(),
+            written: Arc::default(),
             struck: BTreeSet::new(),
             clash: None,
             serial: 0,
@@ -180,7 +185,11 @@ impl VirtualDisk {
 
     /// Copies the disk's contents and the oracles' notes about them.
     pub fn copy(&self) -> Copy {
-        Copy { platter: self.platter.clone(), notes: self.notes.clone() }
+        Copy {
+            platter: self.platter.clone(),
+            notes: self.notes.clone(),
+            strips: self.written.strips().clone(),
+        }
     }
 
     /// Restores the disk from an old copy.
@@ -189,6 +198,7 @@ impl VirtualDisk {
         self.late.clear();
         self.bad.clear();
         self.platter = copy.platter;
+        *self.written.strips() = copy.strips;
         self.notes.put_back(copy.notes);
         self.atlas.sure = self.notes.sure;
         self.serial += 1;
@@ -248,6 +258,7 @@ impl VirtualDisk {
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         self.platter.clear();
+        self.written = Arc::default();
         self.flying.clear();
         self.late.clear();
         self.bad.clear();
@@ -274,7 +285,7 @@ impl VirtualDisk {
     /// Puts the chosen sectors on the platter. A write to a removed file has no effect.
     fn land(&mut self, file: File, offset: u64, bytes: &[u8], chosen: impl Fn(usize) -> bool) {
         let Some(image) = self.platter.get_mut(&file) else { return };
-        if file.snapshot().is_some() && image.len() < offset as usize + bytes.len() {
+        if file.grows() && image.len() < offset as usize + bytes.len() {
             image.resize(offset as usize + bytes.len(), 0);
         }
         // The padding after a batch has no checksum and may be lost without harm.
@@ -375,7 +386,7 @@ impl VirtualDisk {
         }
         match self.platter.get(&file) {
             None => return Err(fault("no such file")),
-            Some(image) if file.snapshot().is_some() => {
+            Some(image) if file.grows() => {
                 let more = (offset as usize + bytes.len()).saturating_sub(image.len());
                 if !self.has_room(more) {
                     return Err(fault("no space left on device"));
@@ -385,6 +396,9 @@ impl VirtualDisk {
                 return Err(fault("beyond the end of the file"));
             }
             Some(_) => {}
+        }
+        if let File::Pages(_) = file {
+            self.written.strips().insert((file, offset), block.clone());
         }
         let lost = self.rng.chance(self.habits.lost_write);
         let misdirected = self.rng.chance(self.habits.misdirected_write);
@@ -558,3 +572,4 @@ mod crash;
 mod media;
 #[cfg(test)]
 mod tests;
+mod written;

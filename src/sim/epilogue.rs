@@ -3,13 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use quorate_base::ports::File;
+use quorate_base::ports::{File, Media};
 use quorate_base::{Index, MemberId, Nanos, NodeId, Role};
+use quorate_journal::parcel::Base;
 use quorate_journal::{self as journal, BatchHead, Expect, flag};
+use quorate_pipeline::checkpoints;
 use quorate_replica::Replica;
 
 use crate::disk::Copy;
 use crate::machine::{CLUSTER, Machine};
+use crate::oracles::root_in;
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
@@ -288,10 +291,18 @@ impl World {
             let files: Vec<File> = machine.disk.platter().keys().copied().collect();
             for file in files {
                 let Some(index) = file.snapshot() else { continue };
-                if index > from && journal::snapshot::check(&mut machine.disk, CLUSTER, index, |_| {}).is_ok()
-                {
-                    from = index;
-                }
+                let disk = &mut machine.disk;
+                let is_whole = match root_in(&disk.platter()[&file]) {
+                    Some(root) => {
+                        let base = Base { index, ..Base::default() };
+                        checkpoints::load(base, &root, |file, offset, into| {
+                            Media::read(disk, file, offset, into)
+                        })
+                        .is_ok()
+                    }
+                    None => journal::snapshot::check_file(disk, CLUSTER, file, |_| {}).is_ok(),
+                };
+                from = from.max(if is_whole { index } else { from });
             }
         }
         (from.0 + 1..=self.oracles.decided().0).all(|index| whole.contains(&Index(index)))

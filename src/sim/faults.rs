@@ -4,6 +4,8 @@
 
 use quorate_base::{NodeId, Rng};
 use quorate_journal::Params;
+use quorate_pipeline::checkpoints::CheckpointLimits;
+use quorate_realms::machine::{CHECKPOINT_LEVEL, FEATURE};
 
 use crate::disk::Habits;
 use crate::net::Weather;
@@ -128,6 +130,9 @@ pub struct Swarm {
     pub lanes: u8,
     /// Nodes may restart with a newer build, or with the older one until the cluster raises its feature level.
     pub upgrades: bool,
+    /// The newest feature level of the build that all nodes have at first. The newer build has one more.
+    pub level: u16,
+    pub checkpoints: CheckpointLimits,
     /// The node that may lose its whole disk. It belongs to every region's minority.
     pub cursed: Option<NodeId>,
     /// The number of faults to inject before healing starts.
@@ -165,7 +170,25 @@ impl Swarm {
 
     pub fn draw(rng: &mut Rng) -> Swarm {
         let mut apart = Rng::new(rng.clone().next_u64() ^ 0xd15c);
-        Swarm::draw_all(rng).crowd(&mut apart)
+        Swarm::draw_all(rng).crowd(&mut apart).draw_checkpoints(&mut apart)
+    }
+
+    /// Some worlds begin without checkpoints, and only those with upgrades get them later. In most worlds every state counts as
+    /// large, so that checkpoints are frequent and starts leave leaves on disk.
+    fn draw_checkpoints(mut self, rng: &mut Rng) -> Swarm {
+        if rng.chance(if self.upgrades { 0.5 } else { 0.1 }) {
+            self.level = CHECKPOINT_LEVEL - 1;
+        }
+        if rng.chance(0.75) {
+            let (leaves, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
+            self.checkpoints = CheckpointLimits {
+                large: 0,
+                leaves,
+                log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
+                allowance,
+            };
+        }
+        self
     }
 
     fn draw_all(rng: &mut Rng) -> Swarm {
@@ -252,6 +275,8 @@ impl Swarm {
             keep: rng.below(40),
             lanes: rng.between(1, 3) as u8,
             upgrades: apart.chance(0.3),
+            level: FEATURE,
+            checkpoints: CheckpointLimits::default(),
             cursed,
             faults: rng.between(10, 25),
             puts_back: voters > 1 && rng.chance(0.1),

@@ -2,7 +2,6 @@
 
 use quorate_base::{Nanos, NodeId};
 use quorate_journal::OpenError;
-use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
 
 use crate::phases::Phase;
 use crate::world::{Event, World};
@@ -48,11 +47,12 @@ impl World {
     /// Picks the feature level of the build with which a node starts. Operators may try a new release and roll it back until all
     /// nodes have it. Until then, old and new builds must behave alike.
     fn build_for(&mut self, node: NodeId) -> u16 {
-        let before = self.machines[usize::from(node.0) - 1].newest;
+        let (old, new) = (self.swarm.level, self.swarm.level + 1);
+        let before = self.machines[usize::from(node.0) - 1].newest.clamp(old, new);
         match self.swarm.upgrades {
-            false => FEATURE,
-            true if self.level > FEATURE => FEATURE_OF_TESTS,
-            true if self.dice.chance(0.5) => FEATURE + FEATURE_OF_TESTS - before,
+            false => old,
+            true if self.level > old => new,
+            true if self.dice.chance(0.5) => old + new - before,
             true => before,
         }
     }

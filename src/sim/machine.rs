@@ -23,7 +23,6 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::parcel::{EdgeIn, Intake, ReadItem, Reads};
 use quorate_pipeline::station::Ports;
 use quorate_realms::kv::ops::{Allowance, Keep};
-use quorate_realms::machine::FEATURE;
 use quorate_realms::register;
 use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
@@ -126,7 +125,7 @@ pub struct Machine {
     pub sight: Sight,
     /// The node is a member or is about to join, so it is restarted when it dies.
     pub wanted: bool,
-    /// The newest feature level that the build installed here knows.
+    /// The newest feature level that the build installed here knows; 0 before the first start.
     pub newest: u16,
 }
 
@@ -181,7 +180,7 @@ impl Ports for VirtualPorts<'_> {
 
 /// The size limits and timeouts of a node in this world.
 pub fn tuning(swarm: &Swarm, seed: u64) -> Tuning {
-    let mut tuning = Tuning { seed, ..Tuning::default() };
+    let mut tuning = Tuning { seed, checkpoints: swarm.checkpoints, ..Tuning::default() };
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
     tuning.timing.patience = Nanos::from_millis(swarm.patience_ms);
     tuning.timing.lease = swarm.lease;
@@ -225,7 +224,7 @@ impl Machine {
             backlog: VecDeque::new(),
             sight: Sight::default(),
             wanted: true,
-            newest: FEATURE,
+            newest: 0,
         }
     }
 

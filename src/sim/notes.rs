@@ -63,7 +63,7 @@ impl Notes {
         match file {
             File::Segment(nth) => self.take_segment(nth, bytes),
             File::Super => self.take_super(offset, bytes),
-            File::Snapshot(_) | File::Twin(_) => {}
+            File::Pages(_) | File::Snapshot(_) | File::Twin(_) => {}
         }
     }
 

@@ -2,10 +2,12 @@
 //! number, and the planted bug that each check detects.
 
 mod ballots;
+mod checkpoints;
 
 use std::collections::BTreeMap;
 
 use ballots::Ballots;
+pub use checkpoints::root_in;
 use quorate_base::ports::File;
 use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, sum};
 use quorate_journal::snapshot::Trailer;
@@ -31,6 +33,8 @@ struct View {
     /// The newest snapshot that the node has verified. `saved` is the newest that it has announced to others.
     snapshot: Index,
     saved: Index,
+    /// The newest snapshot that was checked as a checkpoint.
+    checkpoint: Index,
     /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
     hoped_for: Option<Vec<File>>,
     /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.

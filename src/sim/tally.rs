@@ -50,6 +50,13 @@ tally! {
     settled,
     refetched_snapshots,
     snapshots,
+    /// Checkpoints that were completed and abandoned.
+    checkpoints,
+    checkpoints_abandoned,
+    /// Starts that were repeated, because a leaf was found damaged after the node had begun to serve.
+    started_over,
+    /// Leaves that were read with a blocking call.
+    blocking_reads,
     installs,
     wraps,
     member_changes,
@@ -135,6 +142,10 @@ impl Tally {
     /// Adds a process's counts when the process or the run ends.
     pub fn ended(&mut self, core: &Core) {
         let counts = core.order.replica().counts;
+        let checkpoints = &core.order.volume().checkpoints;
+        self.checkpoints += checkpoints.completed.read();
+        self.checkpoints_abandoned += checkpoints.abandoned.read();
+        self.blocking_reads += checkpoints.blocking_reads.read();
         self.elections += counts.elections;
         self.alarms += counts.alarms;
         self.truncations += counts.cuts;
@@ -237,6 +248,8 @@ impl Tally {
             ("damaged snapshots replaced", self.refetched_snapshots),
             ("slots proven absent", self.proven_absent),
             ("snapshots", self.snapshots),
+            ("of them, checkpoints", self.checkpoints),
+            ("checkpoints abandoned", self.checkpoints_abandoned),
             ("snapshot installs", self.installs),
             ("clusters raised to a new feature level", self.raised),
             ("log wraps", self.wraps),
@@ -279,6 +292,8 @@ impl fmt::Display for Tally {
             ("disk errors", self.disk_errors),
             ("nodes stopped by their disk", self.halts),
             ("nodes stopped since their build was too old", self.too_old),
+            ("starts repeated because of a damaged leaf", self.started_over),
+            ("leaves read with a blocking call", self.blocking_reads),
             ("frames refused", self.refused_frames),
             ("closed links taken as hints", self.hints),
             ("batches sent again", self.resends),

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_checker::{Refusal, in_order_of_revisions, linearizable};
+use quorate_journal::pages::Root;
 use quorate_journal::parcel::Marks;
 use quorate_journal::snapshot::{Checked, Trailer};
 use quorate_journal::{self as journal, Expect, Slot};
-use quorate_realms::machine::FEATURE;
 use quorate_replica::Replica;
 
 use crate::machine::CLUSTER;
@@ -121,6 +121,13 @@ impl World {
             for file in files {
                 // Skip unfinished snapshots. Compare the trailers, whose hash covers the data but not the padding.
                 let Some(index) = file.snapshot() else { continue };
+                // Checkpoints differ from node to node. Their states were compared when they were made.
+                let has_root = |file| {
+                    machine.disk.platter().get(&file).is_some_and(|image| Root::length_of(image).is_some())
+                };
+                if has_root(File::Snapshot(index)) || has_root(File::Twin(index)) {
+                    continue;
+                }
                 let checked = journal::snapshot::check(&mut machine.disk, CLUSTER, index, |_| {});
                 let Ok(Checked { trailer, .. }) = checked else { continue };
                 let (other, known) = seen.entry(index).or_insert((machine.id, trailer));
@@ -191,7 +198,7 @@ impl World {
         self.tally.acked = self.clients.acked;
         self.tally.unknown = self.clients.unknown;
         self.tally.resent = self.clients.resent;
-        self.tally.raised = u64::from(self.level > FEATURE);
+        self.tally.raised = u64::from(self.level > self.swarm.level);
         self.close_guests();
         if let Some(callers) = &self.callers {
             callers.close(&mut self.tally);

@@ -9,7 +9,6 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
 use quorate_journal as journal;
-use quorate_realms::machine::{FEATURE, FEATURE_OF_TESTS};
 
 use crate::atlas::Atlas;
 use crate::callers::Callers;
@@ -223,7 +222,7 @@ impl World {
             since: Nanos(0),
             since_storm: Nanos(0),
             acked_before: 0,
-            level: FEATURE,
+            level: 1,
             agenda: VecDeque::new(),
             rotted: None,
             quiet_until: Nanos(0),
@@ -544,6 +543,9 @@ impl World {
         if let Err(why) = self.oracles.healed(replica, log, &machine.disk) {
             return self.fail(why);
         }
+        if let Err(why) = self.oracles.look_at_checkpoints(&process.core, &machine.disk) {
+            return self.fail(why);
+        }
         if let Err(why) = process.core.order.replica().invariants() {
             return self.fail(format!("A: node {node}: {why}"));
         }
@@ -568,10 +570,12 @@ impl World {
             // Reporting the loss and halting is correct here. The run cannot continue.
             self.tally.dead_ends += 1;
             return self.enter(Phase::Over);
-        } else if machine.newest < FEATURE_OF_TESTS && why.contains("start the newer release") {
+        } else if machine.newest == self.swarm.level && why.contains("start the newer release") {
             // All other nodes have the newer build. This node restarts with it, too.
-            self.level = FEATURE_OF_TESTS;
+            self.level = self.swarm.level + 1;
             self.tally.too_old += 1;
+        } else if machine.disk.written.starts_over() {
+            self.tally.started_over += 1;
         } else if machine.disk.complaints() == machine.complaints {
             return self.fail(format!(
                 "node {node} halts and its disk has not failed in this life: {why}; {}",

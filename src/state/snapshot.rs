@@ -15,6 +15,9 @@
 //! ```
 //! The closing chunk lists every table with its count and digest, which the loader checks.
 
+mod measure;
+
+pub use measure::Measure;
 use quorate_base::{Block, BlockMut, Index, PAGE, sum};
 
 use super::table::{Builder, Frozen, OutOfOrder, Table};

@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_base::ports::{File, Media};
+use quorate_base::{ClusterId, Index};
 use quorate_drive::{Dir, Files};
 use quorate_journal::superblock::{self, BadCopy};
 use quorate_journal::{Examined, Expect, OpenError, Params, Slot, SlotState, Super, examine, snapshot};
+use quorate_pipeline::{checkpoints, snapshot_files};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -31,6 +33,23 @@ pub fn run(args: Args) -> Result<(), String> {
     }
 }
 
+/// If the snapshot file of this index is a root, reads its whole checkpoint. Returns false if that is damaged.
+fn checkpoint_text(media: &mut impl Media, cluster: ClusterId, index: Index, out: &mut String) -> bool {
+    let mut files = [File::Snapshot(index), File::Twin(index)].into_iter();
+    let Some((base, length, Some(root))) =
+        files.find_map(|file| snapshot_files::sealed(media, cluster, file).ok())
+    else {
+        return true;
+    };
+    let loaded = checkpoints::load(base, &root, |file, offset, into| media.read(file, offset, into));
+    let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "whole");
+    line(
+        out,
+        format_args!("  the root of a checkpoint of {} strips, {length} bytes: {verdict}", root.strips.len()),
+    );
+    loaded.is_ok()
+}
+
 /// Returns whether everything is intact. After an error `out` has all that was found before.
 fn describe(media: &mut impl Media, every: bool, out: &mut String) -> Result<bool, OpenError> {
     let mut sound = true;
@@ -50,6 +69,7 @@ fn describe(media: &mut impl Media, every: bool, out: &mut String) -> Result<boo
             Ok(checked) => {
                 let bytes = checked.trailer.length;
                 line(out, format_args!("{}: {bytes} bytes, whole", File::Snapshot(index)));
+                sound &= checkpoint_text(media, found.sup.cluster, index, out);
             }
             Err(why) => {
                 sound = false;

@@ -92,6 +92,7 @@ pub fn members(cluster: &Value) -> String {
             told(&|| rate(member["rate"].as_f64().unwrap_or(0.0))),
             told(&|| bytes(number(&disk["state"]))),
             told(&|| format!("{} of {}", bytes(number(&disk["taken"])), bytes(number(&disk["bound"])))),
+            told(&|| checkpoint(&member["checkpoint"])),
             told(&|| text("version")),
             told(&|| text("admin")),
         ]
@@ -104,10 +105,25 @@ pub fn members(cluster: &Value) -> String {
         ">ops/s",
         ">data",
         ">disk",
+        "checkpoint",
         "version",
         "admin door",
     ];
     table(&heads, &list(&cluster["members"]).map(row).collect::<Vec<_>>())
+}
+
+/// What a node is doing about its checkpoints. Older releases have none.
+fn checkpoint(now: &Value) -> String {
+    match ["missing_leaves", "running_bytes", "running_done_bytes", "changed_bytes"]
+        .map(|key| now[key].as_u64())
+    {
+        [Some(missing @ 1..), ..] => format!("{missing} leaves to read"),
+        [_, Some(whole @ 1..), Some(done), _] => {
+            format!("{} % of {}", (100 * done / whole).min(100), bytes(whole))
+        }
+        [.., Some(changed)] => format!("{} changed", bytes(changed)),
+        _ => "-".into(),
+    }
 }
 
 /// The findings with their remedies; empty if there are none.
@@ -131,6 +147,7 @@ mod tests {
             "members": [
                 { "id": 1, "role": "leader", "address": "10.0.0.1:7400", "lag": 0, "rate": 12.4, "version": "1",
                   "disk": { "state": 2048, "taken": 1 << 20, "bound": 1 << 30 },
+                  "checkpoint": { "missing_leaves": 0, "running_bytes": 4096, "running_done_bytes": 1024 },
                   "status": { "node": 1, "certificates": [{ "until": "2027" }] } },
                 { "id": 2, "role": "silent", "address": "10.0.0.2:7400", "error": "its process does not run" },
             ],
@@ -141,9 +158,12 @@ mod tests {
     fn all_members_are_shown_with_their_problems() {
         let seen = cluster(&["warning", "note"]);
         let text = [headline(&seen), members(&seen), findings(&seen)].concat();
-        for part in
-            ["Node 1 leads, and the cluster", "12  2.0 KiB  1.0 MiB of 1.0 GiB", "silent", "  Do this."]
-        {
+        for part in [
+            "Node 1 leads, and the cluster",
+            "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB",
+            "silent",
+            "  Do this.",
+        ] {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
         let json = in_json(&seen);

@@ -286,11 +286,15 @@ pub fn get(at: SocketAddr, path: &str) -> String {
 
 /// Returns an empty string if there is no answer.
 pub fn ask(at: SocketAddr, method: &str, path: &str) -> String {
-    let mut all = String::new();
+    String::from_utf8(ask_for_bytes(at, method, path)).unwrap_or_default()
+}
+
+pub fn ask_for_bytes(at: SocketAddr, method: &str, path: &str) -> Vec<u8> {
+    let mut all = Vec::new();
     let asked = TcpStream::connect_timeout(&at, ANSWER).and_then(|mut stream| {
         stream.set_read_timeout(Some(ANSWER))?;
         write!(stream, "{method} {path} HTTP/1.1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")?;
-        stream.read_to_string(&mut all)
+        stream.read_to_end(&mut all)
     });
-    if asked.is_ok() { all } else { String::new() }
+    if asked.is_ok() { all } else { Vec::new() }
 }

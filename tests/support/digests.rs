@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_base::ports::File;
-use quorate_base::{Index, PAGE};
+use quorate_base::PAGE;
 use quorate_journal::snapshot::Trailer;
 use serde_json::Value;
 
-use super::cluster::ask;
+use super::cluster::{ask, ask_for_bytes};
 use super::within;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,21 +19,22 @@ pub fn admin_json(admin: SocketAddr, method: &str, path: &str) -> Value {
     response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()).unwrap_or_default()
 }
 
-/// Makes all members write a snapshot at the same new log index, and compares the digests of the states in these files.
+/// Saves a snapshot of each member until all are of the same log index, and compares the digests of the states in these files.
 /// Takes the admin address and the data directory of each member. Returns the file of the first member.
 pub fn assert_equal_states(members: &[(SocketAddr, PathBuf)], after: &str) -> PathBuf {
+    // The members also write a checkpoint or a snapshot, so that their next start has to load one.
     let request =
         || members.iter().find_map(|(admin, _)| admin_json(*admin, "POST", "/snapshot")["index"].as_u64());
     let snapshots = within(TIMEOUT, || {
-        let wanted = Index(request()?);
+        let wanted = request()?;
         // A change of the leader can drop the request.
         within(TIMEOUT / 10, || {
-            let all: Vec<_> = members.iter().map(newest_snapshot).collect::<Option<_>>()?;
-            all.iter().all(|(_, trailer)| trailer.index == all[0].1.index.max(wanted)).then_some(all)
+            let all: Vec<_> = members.iter().map(|member| download(member, wanted)).collect::<Option<_>>()?;
+            all.iter().all(|(_, trailer)| trailer.index == all[0].1.index).then_some(all)
         })
     });
     let snapshots =
-        snapshots.unwrap_or_else(|| panic!("after {after}, the members do not finish a common snapshot"));
+        snapshots.unwrap_or_else(|| panic!("after {after}, the members do not reach a common index"));
     assert_equal_digests(&snapshots, after);
     snapshots[0].0.clone()
 }
@@ -51,9 +51,12 @@ pub fn assert_equal_digests(snapshots: &[(PathBuf, Trailer)], after: &str) {
     );
 }
 
-fn newest_snapshot((admin, data): &(SocketAddr, PathBuf)) -> Option<(PathBuf, Trailer)> {
-    let index = Index(admin_json(*admin, "GET", "/status")["snapshot"].as_u64()?);
-    let file = data.join(File::Snapshot(index).to_string());
+fn download((admin, data): &(SocketAddr, PathBuf), saved: u64) -> Option<(PathBuf, Trailer)> {
+    admin_json(*admin, "GET", "/status")["snapshot"].as_u64().filter(|index| *index >= saved)?;
+    let response = ask_for_bytes(*admin, "GET", "/snapshot");
+    let body = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")? + 4;
+    let file = data.with_extension("saved");
+    std::fs::write(&file, &response[body..]).unwrap();
     trailer(&file).map(|trailer| (file, trailer))
 }
 

@@ -217,6 +217,7 @@ pub fn shown(s: &Status, files: &Files) -> serde_json::Value {
             "owes": s.owes,
             "lag_ms": s.disk_lag.as_millis(),
         },
+        "checkpoint": s.checkpoint.iter().map(|number| (number.name.to_owned(), json!(number.value))).collect::<serde_json::Map<_, _>>(),
         "members": members,
         "plan": plan,
         "certificates": certificates.collect::<Vec<_>>(),
@@ -281,6 +282,7 @@ pub fn gauges(text: &mut Text, s: &Status) {
     ] {
         text.gauge(name, help, &[], value);
     }
+    s.checkpoint.iter().for_each(|number| text.number("checkpoint", *number, &[]));
 }
 
 /// When certificates and revocation lists expire, for alerts.

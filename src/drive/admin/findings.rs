@@ -176,6 +176,13 @@ impl Found {
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
+        if status["checkpoint"]["damaged_strips"].as_u64() > Some(0) {
+            self.add(
+                Grade::Warning,
+                format!("The page files of node {id} are damaged."),
+                "The node writes that data again with its next checkpoint. Check the disk: it may lose more data.",
+            );
+        }
         let ahead = one.said.as_ref().ok().and_then(|said| said["ahead_ms"].as_i64()).unwrap_or(0);
         if ahead.unsigned_abs() >= CLOCKS_MS {
             self.add(

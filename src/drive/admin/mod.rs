@@ -8,6 +8,7 @@ mod browsers;
 mod cached_answer;
 mod callers;
 mod calls;
+mod download;
 mod endings;
 mod findings;
 mod hour;

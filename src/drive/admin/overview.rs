@@ -154,6 +154,7 @@ fn member(told: &MemberStatus, leader: Option<u64>, newest: u64) -> Value {
         "applied": status["applied"],
         "lag": newest.saturating_sub(told.number("applied")),
         "disk": status["disk"],
+        "checkpoint": status["checkpoint"],
         "rate": rate,
         "clock_ahead_ms": said["ahead_ms"],
         "status": status,

@@ -3,14 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::ports::File;
-use quorate_base::{ANYBODY, BlockMut, Identity, Index, Nanos, Right, rights};
+use quorate_base::{ANYBODY, Identity, Nanos, Right, rights};
 use quorate_observe::{Act, Audit, Text, lines};
 use quorate_pipeline::parcel::Status;
 use quorate_pipeline::peer::Asked;
@@ -23,14 +21,12 @@ use super::admission::{Admission, in_time};
 use super::answer::{self, Reply, Request};
 use super::cached_answer::CachedAnswer;
 use super::calls::{self, Route};
+use super::download::Download;
 use super::{Backend, Stream, board, browsers, callers, peer_requests};
 use crate::clock;
 
 /// The longest head, and the longest body, of a request.
 const REQUEST_MAX: usize = 8 << 10;
-
-/// Bytes of a snapshot in one send. This thread reads them itself, since only operators wait for it.
-const PIECE: usize = 256 << 10;
 
 /// How long one round of questions to all members serves all dashboards.
 const CLUSTER: Nanos = Nanos(900_000_000);
@@ -350,10 +346,10 @@ impl Server {
             Route::Log => Reply::text(200, newest_lines()),
             Route::Page(door, name) => self.backend.page(door, &name).await,
             Route::Data(name, query) => self.backend.data(&name, &query).await,
-            Route::Download => match self.newest_snapshot().await {
-                Ok((file, length)) => {
-                    let mut sent = 0;
-                    let done = send_file(stream, &file, length, &mut sent).await;
+            Route::Download => match Download::prepare(&self.backend).await {
+                Ok(download) => {
+                    let (length, mut sent) = (download.length(), 0);
+                    let done = download.send(stream, &mut sent).await;
                     let result = if done.is_ok() { "done" } else { "failed" };
                     act.log(result, &format!("{sent} of {length} bytes were sent"));
                     return done.map(|()| None);
@@ -365,26 +361,6 @@ impl Server {
             act.log(result_of(reply.code.into()), &reply.why());
         }
         Ok(Some(reply))
-    }
-
-    /// Opens the file of the newest snapshot. It stays readable if it is removed meanwhile.
-    async fn newest_snapshot(&self) -> Result<(std::fs::File, u64), Reply> {
-        let index = match self.backend.questions.status().await {
-            Ok(status) if status.snapshot > Index(0) => status.snapshot,
-            Ok(_) => {
-                return Err(Reply::error(
-                    409,
-                    "this node has no snapshot yet; request one with POST /snapshot",
-                ));
-            }
-            Err(why) => return Err(Reply::error(503, why)),
-        };
-        let dir = &self.backend.dir;
-        let file = File::Snapshot(index);
-        let open = dir.open_file(file).or_else(|_| dir.open_file(File::Twin(index)));
-        let open = open.and_then(|open| Ok((open.metadata()?.len(), open)));
-        let (length, open) = open.map_err(|e| Reply::error(503, format!("{file}: {e}; try again")))?;
-        Ok((open, length))
     }
 }
 
@@ -408,18 +384,4 @@ fn result_of(code: u64) -> &'static str {
 fn newest_lines() -> String {
     let (_, lines) = lines::since(0);
     lines.iter().map(|line| format!("{} {:>5} {}\n", line.at, line.level, line.text)).collect()
-}
-
-/// Sends the file as it is on disk, with its checksums. The receiver checks them.
-async fn send_file(stream: &mut Stream, file: &std::fs::File, length: u64, sent: &mut u64) -> io::Result<()> {
-    in_time(stream.write_all(answer::file_head(length).as_bytes())).await?;
-    let mut piece = BlockMut::zeroed(PIECE);
-    while *sent < length {
-        let count = PIECE.min((length - *sent) as usize);
-        let part = &mut piece.bytes_mut()[..count];
-        file.read_exact_at(part, *sent)?;
-        in_time(stream.write_all(part)).await?;
-        *sent += count as u64;
-    }
-    in_time(stream.finish()).await
 }

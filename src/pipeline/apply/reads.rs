@@ -196,8 +196,10 @@ impl Apply {
             if at.is_multiple_of(KEYS_AHEAD) && self.reads.mark.at.is_none() {
                 self.prefetch_reads(&reads, at);
             }
-            let (item, begin) = (reads.items[at], begin(&reads, at));
-            let query = &reads.queries[begin..item.end as usize];
+            if self.reads.mark.at.is_none() && !self.has_leaves_for(&reads, at) {
+                break false;
+            }
+            let (item, query) = (reads.items[at], reads.query(at));
             // Begun in an earlier turn: this turn's whole share is for it.
             let is_long = self.reads.mark.at.is_some();
             let Answers { items, bytes, pictures, trees, catalog, .. } = &mut self.reads.answers;
@@ -268,17 +270,8 @@ impl Apply {
         let group = &reads.items[at..reads.items.len().min(at + KEYS_AHEAD)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
             let mut queries = [&[][..]; KEYS_AHEAD];
-            let mut start = begin(reads, at);
-            for (query, item) in queries.iter_mut().zip(group) {
-                *query = &reads.queries[start..item.end as usize];
-                start = item.end as usize;
-            }
+            (at..).zip(&mut queries[..group.len()]).for_each(|(at, query)| *query = reads.query(at));
             self.machine.foresee_reads(group[0].realm, &queries[..group.len()]);
         }
     }
-}
-
-/// Where an item's query begins.
-fn begin(reads: &Reads, at: usize) -> usize {
-    at.checked_sub(1).map_or(0, |before| reads.items[before].end as usize)
 }

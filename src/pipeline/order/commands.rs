@@ -38,6 +38,7 @@ impl Order {
         // A nearly full log accepts only a snapshot's batch, because the snapshot frees space.
         while !self.queue.is_empty()
             && !self.space.is_log_full()
+            && !self.is_saving_to_stop()
             && self.replica.may_propose()
             && self.replica.uncommitted() < self.limits.in_flight
             && !self.replica.outruns_disk()
@@ -51,7 +52,7 @@ impl Order {
         }
         // Another snapshot of the same state would not make room.
         let needs_space = self.space.is_log_full() && self.snapshots.length(self.replica.last()).is_none();
-        let is_needed = self.snapshots.is_due(&self.limits)
+        let is_needed = !self.has_checkpoints() && self.snapshots.is_due(&self.limits)
             || needs_space
             || self.space.is_exhausted()
             || self.replica.is_snapshot_wanted();

@@ -13,6 +13,9 @@ use crate::order::{Order, OrderLimits};
 use crate::parcel::{Answer, ApplyIn, EdgeOut};
 use crate::peer::{PeerIn, Roll};
 
+/// The most log that is kept although no member lags. An older base would keep the strips of more checkpoints in use.
+const KEEP_BYTES_MAX: u64 = 32 << 20;
+
 impl Order {
     /// Whether the log accepts only batches that ask for a snapshot.
     pub fn is_full(&self) -> bool {
@@ -78,9 +81,14 @@ impl Order {
                 Effect::Load { base, length } => {
                     self.snapshots.add(base.index, length);
                     self.feed.set_loading(true);
-                    self.lanes.apply.0.post(ApplyIn::Load { base, length });
+                    self.lanes.apply.0.post(ApplyIn::Load { base, length, is_local: false });
                 }
-                Effect::Rebased { base, old } => self.snapshots.on_rebased(base, old),
+                Effect::Rebased { base, old } => {
+                    self.snapshots.on_rebased(base, old);
+                    if planted::is(Bug::RecycleBeforeSuper) {
+                        self.recycle(base.index);
+                    }
+                }
                 Effect::Drop(index) => {
                     self.snapshots.remove(index);
                     self.lanes.store.0.post(StoreIn::SnapshotRemove { index });
@@ -164,10 +172,17 @@ impl Order {
         }
         self.warn_of_slow_disk(now);
         self.raise_level(now);
+        if self.has_checkpoints()
+            && self.snapshots.is_due(&self.limits)
+            && let Some(above) = self.snapshots.ask_once()
+        {
+            self.lanes.apply.0.post(ApplyIn::Checkpoint { above });
+        }
         let (behind, fetching) = self.snapshots.floors(&self.limits);
         self.replica.set_floor(behind, fetching);
         // If there is no room for more log, members that lag have to fetch a snapshot.
         let OrderLimits { keep, keep_bytes, .. } = self.limits;
+        let keep_bytes = keep_bytes.min(KEEP_BYTES_MAX);
         let keep =
             if self.space.is_log_full() { 0 } else { self.replica.log().last_within(keep, keep_bytes) };
         if !self.snapshots.is_rebasing()

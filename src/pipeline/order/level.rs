@@ -3,6 +3,7 @@
 
 use quorate_base::Nanos;
 use quorate_realms::core;
+use quorate_realms::machine::CHECKPOINT_LEVEL;
 use quorate_state::{Envelope, RealmId};
 
 use super::Order;
@@ -50,6 +51,11 @@ impl Level {
 }
 
 impl Order {
+    /// Whether this node writes checkpoints. It then decides itself when one is due.
+    pub(super) fn has_checkpoints(&self) -> bool {
+        self.level.current() >= CHECKPOINT_LEVEL
+    }
+
     pub(super) fn raise_level(&mut self, now: Nanos) {
         self.replica.level = self.level.current();
         let is_allowed = |next| self.replica.leads().is_some() && self.replica.all_know(next);

@@ -14,7 +14,7 @@ impl Order {
         let next = self.snapshots.next_to_load();
         if let Some((base, length)) = next {
             self.feed.set_loading(true);
-            self.lanes.apply.0.post(ApplyIn::Load { base, length });
+            self.lanes.apply.0.post(ApplyIn::Load { base, length, is_local: true });
         }
         next.is_some()
     }

@@ -17,6 +17,7 @@ mod reads;
 mod room;
 mod snapshots;
 mod status;
+mod stopping;
 mod timings;
 
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use self::queue::{Piece, Queue, Unapplied};
 use self::reads::WaitingReads;
 use self::room::Space;
 use self::snapshots::Snapshots;
+use self::stopping::Stopping;
 use self::timings::Timings;
 use crate::lane::{self, Rx, Tx};
 use crate::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
@@ -68,6 +70,8 @@ pub struct OrderLimits {
     pub feed: usize,
     /// Bytes of the log read ahead of apply.
     pub feed_bytes: usize,
+    /// A node with a larger state makes a checkpoint before it stops, so that its next start replays little.
+    pub save_at_stop: u64,
     /// Linearizable reads give up after this long without a leader.
     pub read_patience: Nanos,
 }
@@ -94,6 +98,7 @@ impl OrderLimits {
             hold_bytes: room / 2,
             feed: 64,
             feed_bytes: 16 << 20,
+            save_at_stop: 64 << 20,
             read_patience: Nanos::from_millis(5_000),
         }
     }
@@ -118,6 +123,11 @@ pub struct OrderLanes {
 
 /// The ticket of fetches for this node's own apply. For a peer, the ticket is the peer's id.
 const FOR_APPLY: u64 = 0;
+
+/// Whether a read with this ticket is for a peer. Apply's reads of checkpoints have higher tickets.
+pub(crate) fn is_for_peer(ticket: u64) -> bool {
+    (1..=u64::from(u8::MAX)).contains(&ticket)
+}
 
 /// The order stage. It owns the node's [`Replica`] and connects it to the other stages.
 #[derive(Debug)]
@@ -155,8 +165,7 @@ pub struct Order {
     /// The time of the next periodic check of timeouts and disk space.
     check_at: Nanos,
     halted: Option<String>,
-    /// The deadline of a shutdown in progress.
-    stopping: Option<Nanos>,
+    stopping: Option<Stopping>,
 }
 
 impl Order {
@@ -292,22 +301,6 @@ impl Order {
         lanes.store.0.settle() & lanes.apply.0.settle() & lanes.peer.0.settle() & edges
     }
 
-    /// Begins to stop: hands leadership over first. Stopped once this node does not lead or no peer is connected, or after a
-    /// second.
-    pub fn stop(&mut self, now: Nanos) {
-        self.stopping = Some(now.plus(Nanos::from_millis(1_000)));
-        if self.replica.is_leader()
-            && let Some(heir) = self.replica.best_heir()
-        {
-            let _ = self.replica.transfer(now, heir);
-        }
-    }
-
-    pub fn is_stopped(&self, now: Nanos) -> bool {
-        self.stopping
-            .is_some_and(|until| now >= until || !self.replica.is_leader() || self.replica.peers_up() == 0)
-    }
-
     // Input from the lanes.
 
     fn take_peers(&mut self, now: Nanos) {
@@ -348,7 +341,7 @@ impl Order {
             Msg::Changed { id, verdict } => self.on_changed(id, verdict),
             Msg::Gone { ids } => self.notify_edges(|| EdgeOut::Gone(ids.clone())),
             Msg::Digest { index, digest } => self.compare(from, index, digest),
-            // Snapshots of the same index have the same bytes, whichever node leads by now.
+            // A follower may continue its fetch whichever node leads by now.
             Msg::Want { index, offset, .. } => {
                 self.replica.on_want(now, from, index);
                 if let Some(length) = self.snapshots.length(index).filter(|&length| offset < length) {
@@ -395,8 +388,12 @@ impl Order {
                     self.replica.on_part_written(index);
                     self.lanes.apply.0.post(ApplyIn::SnapshotWritten { index, ease });
                 }
-                StoreOut::SnapshotBytes { ticket: FOR_APPLY, index, offset, block } => {
-                    self.lanes.apply.0.post(ApplyIn::SnapshotBytes { index, offset, block });
+                StoreOut::StripWritten { index } => self.lanes.apply.0.post(ApplyIn::StripWritten { index }),
+                StoreOut::StripDamaged { number } => {
+                    self.lanes.apply.0.post(ApplyIn::StripDamaged { number })
+                }
+                StoreOut::SnapshotBytes { ticket, index, offset, block } if !is_for_peer(ticket) => {
+                    self.lanes.apply.0.post(ApplyIn::SnapshotBytes { ticket, index, offset, block });
                 }
                 StoreOut::SnapshotBytes { ticket, index, offset, block } if block.is_empty() => {
                     tracing::error!(%index, offset, peer = ticket, "this snapshot cannot be read for a peer");
@@ -442,6 +439,11 @@ impl Order {
                     }
                     self.lanes.store.0.post(work);
                 }
+                ApplyOut::Saving { index } => {
+                    self.snapshots.on_due(index, self.replica.log().bytes_above(index));
+                    self.replica.on_saving(index);
+                    self.carry_out(now);
+                }
                 ApplyOut::Snapshot { base, length } => {
                     self.snapshots.add(base.index, length);
                     self.snapshots.end_request();
@@ -460,6 +462,9 @@ impl Order {
                     self.feed.on_loaded(base.index, applied);
                     self.replica.applied = applied;
                     self.snapshots.end_loading();
+                    if self.has_checkpoints() {
+                        self.snapshots.on_due(base.index, self.replica.log().bytes_above(base.index));
+                    }
                     self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
                     self.replica.on_loaded(now, base);
                 }

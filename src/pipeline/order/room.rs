@@ -53,6 +53,10 @@ impl Space {
         self.size = bytes;
     }
 
+    pub fn state_size(&self) -> u64 {
+        self.size
+    }
+
     pub fn is_log_full(&self) -> bool {
         self.full
     }

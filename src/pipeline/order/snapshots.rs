@@ -21,6 +21,8 @@ pub struct Snapshots {
     due: VecDeque<(Index, u64)>,
     /// Leader: a snapshot was proposed, and is neither done nor failed.
     requested: bool,
+    /// The apply stage was asked for a checkpoint, and has not begun it yet.
+    is_asked: bool,
     /// After a failure: the next one is not proposed before this time.
     not_before: Nanos,
     /// Snapshots to remove, and log to recycle, once the superblock holds the new base. The oldest first.
@@ -36,6 +38,7 @@ impl Snapshots {
             log_bytes,
             due: VecDeque::new(),
             requested: false,
+            is_asked: false,
             not_before: Nanos(0),
             rebased: VecDeque::new(),
         }
@@ -93,9 +96,18 @@ impl Snapshots {
         self.log_bytes = self.log_bytes.max(taken);
     }
 
-    /// The batch at `index` asks all replicas for a snapshot. After a start, `above` bytes of log may already follow it.
+    /// A snapshot or checkpoint is made at `index`. After a start, `above` bytes of log may already follow it.
     pub fn on_due(&mut self, index: Index, above: u64) {
-        self.due.push_back((index, self.log_bytes.saturating_sub(above)));
+        self.is_asked = false;
+        if self.due.back().is_none_or(|(last, _)| *last < index) {
+            self.due.push_back((index, self.log_bytes.saturating_sub(above)));
+        }
+    }
+
+    /// The index above which the apply stage should make a checkpoint; `None` if it was asked already.
+    pub fn ask_once(&mut self) -> Option<Index> {
+        let last = self.due.back().map_or(Index(0), |(index, _)| *index);
+        (!std::mem::replace(&mut self.is_asked, true)).then_some(last.max(self.newest()))
     }
 
     /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.

@@ -5,7 +5,7 @@ use quorate_journal::{Builder, flag};
 use quorate_replica::Progress;
 
 use super::Order;
-use crate::parcel::{Answer, Ask, Status};
+use crate::parcel::{Answer, ApplyIn, Ask, Status};
 
 /// A warning is logged if the disk takes this long for a batch.
 const SLOW_DISK: Nanos = Nanos(1_000_000_000);
@@ -37,6 +37,7 @@ impl Order {
             halted: self.halted.clone(),
             removed: self.replica.is_removed(),
             room: self.room_status(),
+            checkpoint: self.volume().checkpoints.all().collect(),
             owes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now).1,
             counts: self.replica.counts,
@@ -61,6 +62,10 @@ impl Order {
                     }
                     Err(refusal) => Answer::Refused(refusal.to_string()),
                 },
+                Ask::Freeze(pickup) => {
+                    self.lanes.apply.0.post(ApplyIn::Freeze(pickup));
+                    Answer::Done
+                }
                 Ask::Snapshot => match self.replica.propose(now, wall_ms, Builder::default(), flag::SNAPSHOT)
                 {
                     Ok(index) => Answer::At(index),

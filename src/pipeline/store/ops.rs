@@ -5,6 +5,7 @@ use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
 use quorate_journal::Write;
 
+use super::pages;
 use super::snapshots::Step;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +24,7 @@ pub enum Op {
     Fetch(u64),
     /// The index of the file, the attempt to write it, and the step.
     Snapshot(Index, u32, Step),
+    Pages(pages::Step),
 }
 
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! Writes snapshot files: first the chunks in order, then the file is read back, then sealed.
+//! Writes snapshot files and the roots of checkpoints: first the chunks in order, then the file is read back, then sealed.
 //!
 //! The hash of the data read back is compared with that of the data written. So the disk has returned every byte of a sealed file
 //! correctly at least once.
@@ -167,6 +167,10 @@ impl Snapshots {
         self.crowded
     }
 
+    pub fn note_crowded(&mut self, is_no_room: bool) {
+        self.crowded |= is_no_room;
+    }
+
     /// How much of the log's room must be left for now. The rest of it is released as the snapshot makes progress: so clients
     /// slow down, while a full log would stop them until the snapshot is finished.
     pub fn reserve(&self) -> u64 {
@@ -206,15 +210,10 @@ impl Snapshots {
     pub fn accept(&mut self, parcel: StoreIn, ops: &mut Ops, disk: &mut impl Disk) -> Option<StoreIn> {
         match parcel {
             StoreIn::SnapshotChunk { index, offset, block, whole } => {
-                let crowded = |file: &Writing| file.leaving || file.chunks.len() >= CHUNKS_MAX || offset == 0;
-                if offset == 0 && self.leaving.contains(&self.free_name(index)) {
-                    return Some(StoreIn::SnapshotChunk { index, offset, block, whole });
-                }
-                if self.writing.get(&index).is_some_and(crowded) {
-                    // A new attempt from the start: the writes of the first one must complete before.
-                    if offset == 0 {
-                        self.accept(StoreIn::SnapshotDrop { index }, ops, disk);
-                    }
+                let crowded = |file: &Writing| file.leaving || file.chunks.len() >= CHUNKS_MAX;
+                if offset == 0 && !self.may_begin(index, ops, disk)
+                    || self.writing.get(&index).is_some_and(crowded)
+                {
                     return Some(StoreIn::SnapshotChunk { index, offset, block, whole });
                 }
                 if offset == 0 {
@@ -239,9 +238,7 @@ impl Snapshots {
                 let start = offset - offset % PAGE as u64;
                 let end = whole(offset + len as u64);
                 let step = Step::Read { ticket, offset, len };
-                let name = self.fresh.get(&index).or(self.files.get(&index));
-                let name = name.copied().unwrap_or(File::Snapshot(index));
-                ops.read(Op::Snapshot(index, 0, step), name, start, (end - start) as usize, disk);
+                ops.read(Op::Snapshot(index, 0, step), self.name(index), start, (end - start) as usize, disk);
             }
             StoreIn::SnapshotKeep { index } => {
                 let old = self.fresh.remove(&index).and_then(|fresh| self.files.insert(index, fresh));
@@ -270,6 +267,39 @@ impl Snapshots {
         None
     }
 
+    /// The file that a read of this index uses.
+    pub fn name(&self, index: Index) -> File {
+        self.fresh.get(&index).or(self.files.get(&index)).copied().unwrap_or(File::Snapshot(index))
+    }
+
+    /// Whether a new file for this index can be begun. An earlier attempt is given up: its writes must complete first.
+    pub fn may_begin(&mut self, index: Index, ops: &mut Ops, disk: &mut impl Disk) -> bool {
+        if self.leaving.contains(&self.free_name(index)) {
+            return false;
+        }
+        let is_written = self.writing.contains_key(&index);
+        if is_written {
+            self.accept(StoreIn::SnapshotDrop { index }, ops, disk);
+        }
+        !is_written
+    }
+
+    /// Writes and seals a file that has a single chunk, and returns its name. Call `may_begin` first.
+    pub fn write_whole(
+        &mut self,
+        index: Index,
+        block: Block,
+        seal: Block,
+        ops: &mut Ops,
+        disk: &mut impl Disk,
+    ) -> File {
+        let (name, length) = (self.free_name(index), block.padded().len() as u64);
+        self.begin(index, 0, ops, disk);
+        self.chunk(index, 0, block, ops, disk);
+        self.accept(StoreIn::SnapshotSeal { index, length, seal }, ops, disk);
+        name
+    }
+
     fn begin(&mut self, index: Index, whole: u64, ops: &mut Ops, disk: &mut impl Disk) {
         self.lives += 1;
         let (life, name) = (self.lives, self.free_name(index));
@@ -292,7 +322,7 @@ impl Snapshots {
     }
 
     /// Returns the one of the two names that the valid file does not have.
-    fn free_name(&self, index: Index) -> File {
+    pub fn free_name(&self, index: Index) -> File {
         match self.files.get(&index) {
             Some(File::Snapshot(_)) => File::Twin(index),
             _ => File::Snapshot(index),

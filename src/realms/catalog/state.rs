@@ -34,6 +34,13 @@ impl State {
         State { tables: self.tables.each_ref().map(Table::view), ..*self }
     }
 
+    /// Returns to a view that the current command has taken.
+    pub(super) fn roll_back(&mut self, view: &State) {
+        let State { tables, index, topics, forgotten } = view;
+        self.tables.iter_mut().zip(tables).for_each(|(table, view)| table.roll_back(view));
+        (self.index, self.topics, self.forgotten) = (*index, *topics, *forgotten);
+    }
+
     pub fn table(&self, place: Place) -> &Table {
         &self.tables[place as usize]
     }

@@ -254,7 +254,7 @@ impl Catalog {
     /// Rolls the command back.
     fn restore(&mut self) {
         if let Some(before) = self.work.before.take() {
-            self.state = Arc::try_unwrap(before).unwrap_or_else(|shared| shared.view());
+            self.state.roll_back(&before);
         }
         (self.work.changed, self.work.topics) = (false, 0);
         self.work.told.clear();

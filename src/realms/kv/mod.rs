@@ -18,6 +18,7 @@ mod rights;
 mod store;
 #[cfg(test)]
 mod tests;
+mod wants;
 mod write;
 
 /// The commands and queries of this realm: those of the native protocol, and those that only servers write.
@@ -41,8 +42,9 @@ pub use picture::Picture;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_protocol::peek;
+use quorate_state::checkpoint::Note;
 use quorate_state::table::KEYS_AHEAD;
-use quorate_state::{Command, Table, Timers, Trail};
+use quorate_state::{Command, Table, Timers, Trail, Wants};
 pub use read::{part, place};
 use store::{KEYS, LEASES, META, Store};
 
@@ -292,6 +294,18 @@ impl Realm for Kv {
         self.look_ahead(queries, peek::range_key);
     }
 
+    fn wants(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
+        self.want_command(command, wants)
+    }
+
+    fn query_wants(&self, query: &[u8], wants: &mut Wants) {
+        self.want_query(query, wants);
+    }
+
+    fn note(&self, table: usize) -> Option<Note> {
+        (table == KEYS).then_some(store::note_deletion)
+    }
+
     /// Every query finishes in one turn. The client continues a partial reply with another query.
     fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         let (before, mut visits) = (out.len(), VISITS);
@@ -376,6 +390,9 @@ impl Realm for Kv {
         }
         self.store.past_bytes = trail.bytes_from(self.store.freed);
         self.store.find_deleted();
+        if !self.store.counts_agree() {
+            return Err(broken("the number of its deleted keys"));
+        }
         if self.store.revision < self.store.compacted {
             return Err(broken("its revision is below the compacted one"));
         }

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use quorate_base::planted::{self, Bug};
 use quorate_state::table;
 use quorate_state::trail::{Entry, Turn};
-use quorate_state::{Table, Trail};
+use quorate_state::{Key, Table, Trail};
 
 use super::ops::{KEY_MAX, RECORD, Record, within};
 
@@ -202,6 +202,11 @@ fn revision_of(body: &[u8]) -> u64 {
 fn opened(record: &[u8]) -> (u64, Version<'_>) {
     let (change, version) = record.split_at(CHANGE);
     (change.try_into().map_or(0, u64::from_le_bytes), Version(version))
+}
+
+/// Checkpoints note the keys whose record is a deletion.
+pub fn note_deletion(_: Key<'_>, record: &[u8]) -> Option<usize> {
+    (!opened(record).1.lives()).then_some(0)
 }
 
 /// Appends a change to the trail.
@@ -540,6 +545,10 @@ impl Store {
 
     /// Rebuilds `deleted` after the tables and the trail were loaded.
     pub fn find_deleted(&mut self) {
+        if let Some(noted) = self.tables[KEYS].take_notes() {
+            self.deleted = noted;
+            return;
+        }
         let expected = self.tables[KEYS].len() - self.live;
         let mut deleted = Table::new();
         for (number, change) in self.changes(self.freed) {
@@ -552,6 +561,11 @@ impl Store {
             }
         }
         self.deleted = deleted;
+    }
+
+    /// Whether `deleted` has as many keys as the counters say.
+    pub fn counts_agree(&self) -> bool {
+        self.deleted.len() + self.live == self.tables[KEYS].len()
     }
 
     /// Frees the next compacted changes, and returns true if none remain. Stops after `deletions` deletions. `weight` other

@@ -1,8 +1,16 @@
-//! Prefetches the znodes that the next commands and queries will look up. Nearly every record starts with its path.
+//! Prefetches the znodes that the next commands and queries will look up: from memory, or after a start from the disk. Nearly
+//! every record starts with its path.
+
+use quorate_state::{Command, Wants};
 
 use super::acl::Ids;
-use super::store::{PATH_MAX, table};
+use super::jute::Reader;
+use super::ops::{Parts, kind, op};
+use super::store::{PATH_MAX, table, with_key};
 use super::{Tree, paths};
+
+/// The most znodes that are named for a listing, or for the end of a session.
+const NODES_AHEAD: usize = 1000;
 
 impl Tree {
     /// Prefetches the znode of each item in `all`. `record` extracts an item's request record.
@@ -20,6 +28,46 @@ impl Tree {
             paths::fill_key(path, key);
         }
         nodes.foresee(keys);
+    }
+
+    pub(super) fn want_command(&self, command: &Command<'_>, wants: &mut Wants) {
+        let mut change = |path: &[u8]| {
+            [path, paths::split(path).0].into_iter().for_each(|path| self.want_node(path, wants))
+        };
+        let (payload, record) = (command.payload, Tree::record_of(command.payload).unwrap_or_default());
+        let session = match command.envelope.kind {
+            kind::CLOSE_SESSION => command.envelope.session,
+            kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
+            kind::REAP => return change(payload),
+            kind if i32::from(kind) == op::MULTI => {
+                return Parts::new(record).filter_map(|part| part.ok()?.path()).for_each(change);
+            }
+            _ => return first_path(record).into_iter().for_each(change),
+        };
+        self.store.ephemerals_of(session, b"").take(NODES_AHEAD).for_each(change);
+    }
+
+    pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
+        let Some((_, rest)) = query.get(8..).and_then(Ids::take) else { return };
+        let (code, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
+        if code == Ok(op::MULTI_READ) {
+            return Parts::new(record)
+                .filter_map(|part| part.ok()?.path())
+                .for_each(|path| self.want_node(path, wants));
+        }
+        let Some(path) = first_path(record) else { return };
+        self.want_node(path, wants);
+        if matches!(code, Ok(op::GET_CHILDREN | op::GET_CHILDREN2)) {
+            let [from, end] =
+                [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
+            self.store.tables[table::NODES].want_range(&from, Some(&end), NODES_AHEAD, wants);
+        }
+    }
+
+    fn want_node(&self, path: &[u8], wants: &mut Wants) {
+        if path.first().is_none_or(|&first| first == b'/') {
+            with_key(path, |key| self.store.tables[table::NODES].want(key, wants));
+        }
     }
 
     /// The record of a client's command.

@@ -36,7 +36,8 @@ pub use node::{Kind, Node};
 use ops::kind;
 pub use picture::Picture;
 use quorate_base::Nanos;
-use quorate_state::{Command, Table};
+use quorate_state::checkpoint::Note;
+use quorate_state::{Command, Table, Wants};
 use session::Sessions;
 pub use store::PATH_MAX;
 use store::{Store, table};
@@ -239,6 +240,19 @@ impl Realm for Tree {
 
     fn foresee_reads(&mut self, queries: &[&[u8]]) {
         self.look_ahead(queries, Tree::record_of_query);
+    }
+
+    fn wants(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
+        self.want_command(command, wants);
+        false // Quotas and sequential names lead to other znodes.
+    }
+
+    fn query_wants(&self, query: &[u8], wants: &mut Wants) {
+        self.want_query(query, wants);
+    }
+
+    fn note(&self, at: usize) -> Option<Note> {
+        (at == table::NODES).then_some(store::note_indexed)
     }
 
     fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {

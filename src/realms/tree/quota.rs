@@ -5,7 +5,7 @@ use super::paths;
 use super::store::Store;
 use crate::Resume;
 
-const ROOT: &[u8] = b"/zookeeper/quota";
+pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS: &[u8] = b"zookeeper_limits";
 pub const STATS: &[u8] = b"zookeeper_stats";
 

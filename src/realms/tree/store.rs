@@ -63,7 +63,7 @@ pub struct Store {
 const WRITES: usize = 400;
 
 /// Calls `f` with the key of a path, without touching the heap for ordinary paths.
-fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
+pub fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
     let mut near = [0; 256];
     let mut far = Vec::new();
     let key: &mut [u8] = match near.get_mut(..path.len().max(1)) {
@@ -492,10 +492,11 @@ impl Store {
 
     /// Rebuilds the derived indexes from the tables.
     pub fn rebuild(&mut self) -> Result<(), &'static str> {
-        let tables = std::mem::take(&mut self.tables);
+        let mut tables = std::mem::take(&mut self.tables);
+        let noted = tables[NODES].take_notes();
         *self = Store::default();
         let (mut flat, mut path) = (Vec::new(), Vec::new());
-        for (key, record) in tables[NODES].ascend(Bound::Unbounded) {
+        for (key, record) in noted.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
             key.copy_to(&mut flat);
             if !flat.contains(&0) {
                 return Err("a znode's key is malformed");
@@ -516,6 +517,13 @@ impl Store {
         self.tables = tables;
         Ok(())
     }
+}
+
+/// Checkpoints note the znodes that `adopt` puts into an index, without their data.
+pub fn note_indexed(key: Key<'_>, record: &[u8]) -> Option<usize> {
+    let node = Node::new(record);
+    (node.kind() != Kind::Plain || key.starts_with(quota::ROOT))
+        .then(|| record.len() - node.data().map_or(0, <[u8]>::len))
 }
 
 fn acl_of(key: &quorate_state::Key<'_>) -> u32 {

@@ -11,9 +11,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_base::PAGE;
 use quorate_base::planted::Bug;
-use quorate_base::sum::hash128;
-use quorate_base::{Index, ports};
+use quorate_journal::snapshot::Trailer;
 use quorate_pipeline::peer::DirKey;
 use quorate_tls::Socket;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -170,10 +170,15 @@ impl Processes {
 
     /// Sends a request to an admin port as the operator. Returns the body of the response.
     fn operate(&self, node: u8, request: &str) -> Option<Value> {
+        let response = String::from_utf8(self.request(node, request)?).ok()?;
+        serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
+    }
+
+    fn request(&self, node: u8, request: &str) -> Option<Vec<u8>> {
         let mut socket = self.dial(node, Port::Admin, Some(&self.operator)).ok()?;
         write!(socket, "{request} HTTP/1.1\r\nConnection: close\r\n\r\n").ok()?;
-        let response = io::read_to_string(socket).ok()?;
-        serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
+        let mut response = Vec::new();
+        socket.read_to_end(&mut response).ok().map(|_| response)
     }
 
     fn retry<T>(&mut self, what: &str, attempt: impl Fn(&Processes) -> Option<T>) -> Result<T, String> {
@@ -285,19 +290,14 @@ impl Cluster for Processes {
         Ok(Arc::new(DirKey::from_seed(&seed.ok_or(format!("cannot read a key from {}", file.display()))?)))
     }
 
-    /// All members write a snapshot at the same index, and equal states give equal files.
+    /// Equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
-        let wanted = self
-            .retry("start a snapshot", |cluster| cluster.operate(2, "POST /snapshot")?["index"].as_u64())?;
-        self.retry("finish the same snapshot on all members", |cluster| {
-            let newest = |node| cluster.operate(node, "GET /status")?["snapshot"].as_u64();
-            let index = newest(nodes[0]).filter(|index| *index >= wanted)?;
-            let digest = |&node: &u8| {
-                newest(node).filter(|newest| *newest == index)?;
-                let file = cluster.file(node, &format!("/{}", ports::File::Snapshot(Index(index))));
-                Some(hash128(&fs::read(file).ok()?))
+        self.retry("reach the same index on all members", |cluster| {
+            let trailer = |&node: &u8| {
+                Trailer::decode(cluster.request(node, "GET /snapshot")?.last_chunk::<PAGE>()?).ok()?
             };
-            nodes.iter().map(digest).collect()
+            let all: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
+            all.iter().all(|one| one.index == all[0].index).then(|| all.iter().map(|one| one.data).collect())
         })
     }
 }

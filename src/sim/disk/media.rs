@@ -1,6 +1,8 @@
 //! The virtual disk's blocking interface, which recovery uses. The machine may die during a write.
 
-use quorate_base::ports::{DiskFault, File, Media};
+use std::sync::Arc;
+
+use quorate_base::ports::{DiskFault, File, Media, PageReader};
 use quorate_base::{Block, Nanos, PAGE};
 
 use super::{VirtualDisk, fault};
@@ -47,5 +49,9 @@ impl Media for VirtualDisk {
         }
         self.platter.remove(&file);
         Ok(())
+    }
+
+    fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
+        (!self.written.take_start_over()).then(|| self.written.clone() as Arc<dyn PageReader>)
     }
 }

@@ -151,3 +151,22 @@ fn a_chunk_left_out_or_repeated_is_found() {
     let twice: Vec<_> = [&chunks[..2], &chunks[1..]].concat();
     assert!(matches!(load(&twice.concat()), Err(Damaged::Misplaced { number: 2 })));
 }
+
+#[test]
+fn the_length_is_known_without_writing() {
+    let mut rng = Rng::new(9);
+    let tables = tables(&mut rng, &[0, 1, 9_000, 4_096, 300]);
+    let mut trail = Trail::default();
+    (0..3_000).for_each(|n| _ = trail.push(None, Turn::Came, &[&vec![7; n % 900]]));
+    for trail in [trail, Trail::default()] {
+        let view = || {
+            let mut parts: Vec<_> =
+                (0..).zip(&tables).map(|(at, table)| (at / 3, at, table.freeze().into())).collect();
+            parts.insert(3, (0, TRAIL, Part::Trail(trail.freeze())));
+            View::new(Index(7), parts)
+        };
+        let mut measure = Measure::new(view());
+        let length = std::iter::repeat_with(|| measure.advance(100)).flatten().next();
+        assert_eq!(length, Some(chunks(view(), 100).len() as u64));
+    }
+}

@@ -60,8 +60,7 @@ impl Table {
                 match &inner.children {
                     Children::Leaves(pages) => {
                         // Head and slots.
-                        fetch_lines(&pages[at], 0, 4);
-                        *leaf = Some(&pages[at]);
+                        *leaf = pages[at].here().inspect(|page| fetch_lines(page, 0, 4));
                     }
                     Children::Inners(inners) => {
                         let inner: &Inner = &inners[at];

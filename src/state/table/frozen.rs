@@ -61,7 +61,7 @@ impl Frozen {
                 continue;
             };
             match node {
-                Node::Leaf(page) => return Some(page),
+                Node::Leaf(leaf) => return Some(leaf.page().clone()),
                 Node::Inner(inner) => {
                     // Exclusively owned if the live table has replaced it; otherwise both hold the children for a
                     // while.

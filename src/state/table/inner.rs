@@ -6,8 +6,11 @@
 
 use std::sync::Arc;
 
+use quorate_base::planted::{self, Bug};
+
 use super::Way;
-use super::page::{self, PAGE_LOW, PAGE_MAX, Page, Put, View};
+use super::leaf::Leaf;
+use super::page::{self, PAGE_LOW, PAGE_MAX, Put, View};
 use super::tray::Tray;
 
 /// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
@@ -23,13 +26,13 @@ const LINE: usize = 8;
 
 #[derive(Clone)]
 pub(super) enum Node {
-    Leaf(Page),
+    Leaf(Leaf),
     Inner(Arc<Inner>),
 }
 
 #[derive(Clone)]
 pub(super) enum Children {
-    Leaves(Vec<Page>),
+    Leaves(Vec<Leaf>),
     Inners(Vec<Arc<Inner>>),
 }
 
@@ -183,7 +186,7 @@ impl Children {
     /// Records in the first `upto` children.
     pub fn records(&self, upto: usize) -> u64 {
         match self {
-            Children::Leaves(pages) => pages[..upto].iter().map(|page| View(page).count() as u64).sum(),
+            Children::Leaves(pages) => pages[..upto].iter().map(|leaf| leaf.records() as u64).sum(),
             Children::Inners(inners) => inners[..upto].iter().map(|inner| inner.records).sum(),
         }
     }
@@ -223,6 +226,34 @@ impl Inner {
         self.separators.find(key)
     }
 
+    /// A node without children, for `push`.
+    pub fn of_leaves(capacity: usize) -> Inner {
+        let children = Children::Leaves(Vec::with_capacity(capacity));
+        Inner { separators: Separators::default(), children, records: 0 }
+    }
+
+    /// Appends a leaf. The separator of the first one is ignored. Call `seal` after the last one.
+    pub fn push(&mut self, separator: &[u8], leaf: Leaf) {
+        let Children::Leaves(leaves) = &mut self.children else {
+            unreachable!("the node is made for leaves")
+        };
+        if !leaves.is_empty() {
+            self.separators.push(separator);
+        }
+        self.records += leaf.records() as u64;
+        leaves.push(leaf);
+    }
+
+    pub fn seal(mut self) -> Node {
+        self.separators.respell();
+        Node::Inner(Arc::new(self))
+    }
+
+    /// The separator after a child; `None` for the last one.
+    pub fn upper(&self, child: usize) -> Option<&[u8]> {
+        (child < self.separators.len()).then(|| self.separators.at(child))
+    }
+
     /// Returns the node for changes: a copy, if a frozen view shares it. Copying touches the reference count of every
     /// child, each in a different cache line.
     fn own<'a>(self: &'a mut Arc<Self>, tray: &mut Tray) -> &'a mut Inner {
@@ -238,13 +269,13 @@ impl Inner {
         let at = way.step();
         match &mut inner.children {
             Children::Leaves(pages) => {
-                let split = page::put(&mut pages[at], way.place, put);
+                let split = page::put(put.tray.changes.touch(&mut pages[at]), way.place, put);
                 inner.records += u64::from(put.replaced.is_none());
                 if split.is_empty() {
                     return Vec::new();
                 }
                 for (i, (separator, page)) in split.into_iter().enumerate() {
-                    pages.insert(at + 1 + i, page);
+                    pages.insert(at + 1 + i, put.tray.changes.adopt(page));
                     inner.separators.insert(at + i, &separator);
                 }
             }
@@ -288,7 +319,9 @@ impl Inner {
         match &mut inner.children {
             Children::Leaves(pages) => {
                 let found = View(&pages[at]).find(key);
-                page::remove(&mut pages[at], found.expect("looked up before"), tray);
+                let forgets = planted::is(Bug::KeepRemovedLeaf) && pages[at].records() == 1;
+                let page = if forgets { pages[at].settle() } else { tray.changes.touch(&mut pages[at]) };
+                page::remove(page, found.expect("looked up before"), tray);
                 if View(&pages[at]).count() == 0 {
                     inner.drop_child(at);
                 } else if View(&pages[at]).live() < PAGE_LOW {
@@ -326,11 +359,16 @@ impl Inner {
             let left = right - 1;
             match &mut self.children {
                 Children::Leaves(pages) => {
-                    if View(&pages[left]).live() + View(&pages[right]).live() > PAGE_MAX / 2 {
+                    // A neighbour that is away is not worth a read.
+                    let (Some(one), Some(other)) = (pages[left].here(), pages[right].here()) else {
+                        continue;
+                    };
+                    if View(one).live() + View(other).live() > PAGE_MAX / 2 {
                         continue;
                     }
-                    let Some(page) = page::merge(&pages[left], &pages[right], tray) else { continue };
-                    pages[left] = page;
+                    let Some(page) = page::merge(one, other, tray) else { continue };
+                    *tray.changes.touch(&mut pages[left]) = page;
+                    tray.changes.touch(&mut pages[right]);
                     pages.remove(right);
                 }
                 Children::Inners(inners) => {

@@ -1,13 +1,14 @@
-//! Builds a table from records in key order, filling one page after the other.
+//! Builds a table from records in key order, filling one page after the other, or from the leaves of a checkpoint.
 
 use std::sync::Arc;
 
 use quorate_base::sum::hash64;
 
 use super::inner::{FANOUT, Inner, Node};
-use super::page::{self, Key, PAGE_MAX, Page};
+use super::leaf::{Away, Leaf};
+use super::page::{self, Key, Page};
 use super::tray::Tray;
-use super::{KEY_MAX, Table, content};
+use super::{FIRST, STORED_KEY_MAX, Table, content};
 
 /// Records must be in strictly ascending order of keys, none of them longer than `KEY_MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,13 +46,13 @@ impl Builder {
     }
 
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), OutOfOrder> {
-        if key.len() > KEY_MAX || (self.count > 0 && key <= self.last_key()) {
+        if key.len() > STORED_KEY_MAX || (self.count > 0 && key <= self.last_key()) {
             return Err(OutOfOrder { at: self.count });
         }
         // The overhead of a record: its slot and lengths. The prefix that its key may share is not deducted.
         const SHARE: usize = 16;
         let used = self.bytes.len() + SHARE * (self.ends.len() + 2);
-        if !self.ends.is_empty() && used + key.len() + value.len() > PAGE_MAX {
+        if !self.ends.is_empty() && !page::fits(used + key.len() + value.len(), self.ends.len() + 1) {
             self.seal();
         }
         self.bytes.extend_from_slice(key);
@@ -89,7 +90,7 @@ impl Builder {
             .collect();
         let separator = page::between(&Key::whole(&self.last), &entries[0].0);
         let page: Page = page::pack(&entries, &mut self.tray);
-        self.pages.push((separator, Node::Leaf(page)));
+        self.pages.push((separator, Node::Leaf(Leaf::new(page, FIRST))));
         self.last = self.last_key().to_vec();
         self.bytes.clear();
         self.ends.clear();
@@ -97,28 +98,63 @@ impl Builder {
 
     pub fn finish(mut self) -> Table {
         self.seal();
-        let mut nodes = self.pages;
-        while nodes.len() > 1 {
-            // Nodes of about equal width, none of them too narrow.
-            let groups = nodes.len().div_ceil(FANOUT * 7 / 8);
-            let width = nodes.len().div_ceil(groups);
-            let mut rest = nodes.into_iter();
-            nodes = Vec::new();
-            loop {
-                let mut group: Vec<_> = rest.by_ref().take(width).collect();
-                let Some((separator, _)) = group.first_mut() else { break };
-                let separator = std::mem::take(separator);
-                nodes.push((separator, Node::Inner(Arc::new(Inner::new(group)))));
-            }
+        let Builder { pages, count, total, digest, tray, .. } = self;
+        Table { root: root_over(pages), count, bytes: total, digest, tray, ..Table::default() }
+    }
+}
+
+/// The children of a node that is built in one go. It leaves room for a few splits.
+const WIDTH: usize = FANOUT * 7 / 8;
+
+/// Builds the levels above these nodes, each of which comes with the separator before it.
+fn root_over(mut nodes: Vec<(Vec<u8>, Node)>) -> Node {
+    while nodes.len() > 1 {
+        // Nodes of about equal width, none of them too narrow.
+        let groups = nodes.len().div_ceil(WIDTH);
+        let width = nodes.len().div_ceil(groups);
+        let mut rest = nodes.into_iter();
+        nodes = Vec::new();
+        loop {
+            let mut group: Vec<_> = rest.by_ref().take(width).collect();
+            let Some((separator, _)) = group.first_mut() else { break };
+            let separator = std::mem::take(separator);
+            nodes.push((separator, Node::Inner(Arc::new(Inner::new(group)))));
         }
-        let root = nodes.pop().map_or_else(|| Node::Leaf(page::empty()), |(_, node)| node);
-        Table {
-            root,
-            count: self.count,
-            bytes: self.total,
-            digest: self.digest,
-            tray: self.tray,
-            ..Table::default()
+    }
+    nodes.pop().map_or_else(|| Node::Leaf(Leaf::empty()), |(_, node)| node)
+}
+
+/// Builds the inner nodes of a table whose leaves are all away.
+#[derive(Default)]
+pub(crate) struct Skeleton {
+    nodes: Vec<(Vec<u8>, Node)>,
+    /// The node being filled, and the separator before it.
+    open: Option<(Vec<u8>, Inner)>,
+    count: u64,
+}
+
+impl Skeleton {
+    /// Appends the next leaf. Its keys are not less than `separator`, and all earlier keys are.
+    pub fn push(&mut self, separator: &[u8], away: Arc<Away>) {
+        let leaf = Leaf::away(away);
+        self.count += leaf.records() as u64;
+        let (_, inner) = self.open.get_or_insert_with(|| (separator.to_vec(), Inner::of_leaves(WIDTH)));
+        inner.push(separator, leaf);
+        if inner.children.len() == WIDTH {
+            self.seal();
         }
+    }
+
+    fn seal(&mut self) {
+        self.nodes.extend(self.open.take().map(|(separator, inner)| (separator, inner.seal())));
+    }
+
+    /// The size and the digest of the records come from the checkpoint.
+    pub fn finish(mut self, bytes: u64, digest: u128, notes: Option<Table>) -> Table {
+        self.seal();
+        let (root, notes) = (root_over(self.nodes), notes.map(Box::new));
+        let mut table = Table { root, count: self.count, bytes, digest, notes, ..Table::default() };
+        table.lower();
+        table
     }
 }

@@ -7,12 +7,17 @@
 //! Every table maintains the sum of the 128-bit hashes of its records. The sum does not depend on the order of
 //! the writes: equal content has an equal digest.
 //!
-//! Not supported: transactions, iterators that survive a write, storage on disk.
+//! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may still be on disk (`leaf`).
+//!
+//! Not supported: transactions, iterators that survive a write.
 
+mod changes;
 mod cursor;
 mod foresee;
 mod frozen;
+mod image;
 mod inner;
+mod leaf;
 mod load;
 mod page;
 #[cfg(test)]
@@ -22,19 +27,28 @@ mod tray;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub use changes::Changed;
+pub(crate) use changes::{FIRST, Keys};
 pub use cursor::{Ascend, Descend};
 use foresee::Ahead;
 pub(crate) use foresee::fetch;
 pub use frozen::Frozen;
+pub(crate) use image::{Image, Unpacker};
 use inner::{Children, Inner, Node};
+use leaf::Leaf;
+pub(crate) use leaf::Shelf;
+pub use leaf::{Away, Wants};
+pub(crate) use load::Skeleton;
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
-use page::{Page, Put, View};
+use page::{Put, View};
 use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
 
 /// The longest key, in bytes. Realms refuse longer ones before they get here.
 pub const KEY_MAX: usize = 32 * 1024;
+/// The index of a checkpoint is a table, too. Its keys have two more bytes, which name the table.
+const STORED_KEY_MAX: usize = KEY_MAX + 2;
 /// The maximum number of levels of the tree: with 32 children per node, that is more records than memory can hold.
 const DEPTH: usize = 12;
 
@@ -49,6 +63,7 @@ pub struct Table {
     tray: Tray,
     /// The paths found by the last `foresee`.
     ahead: Option<Box<Ahead>>,
+    notes: Option<Box<Table>>,
 }
 
 /// A record's contribution to the digest.
@@ -91,12 +106,13 @@ impl Default for Table {
 impl Table {
     pub fn new() -> Table {
         Table {
-            root: Node::Leaf(page::empty()),
+            root: Node::Leaf(Leaf::empty()),
             count: 0,
             bytes: 0,
             digest: 0,
             tray: Tray::default(),
             ahead: None,
+            notes: None,
         }
     }
 
@@ -161,7 +177,7 @@ impl Table {
 
     /// The number of records with keys less than `key`, without visiting them.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let below = |page: &Page| View(page).find(key).unwrap_or_else(|at| at) as u64;
+        let below = |page: &Leaf| View(page).find(key).unwrap_or_else(|at| at) as u64;
         let mut node = match &self.root {
             Node::Leaf(page) => return below(page),
             Node::Inner(inner) => inner,
@@ -246,13 +262,17 @@ impl Table {
     }
 
     fn put_at(&mut self, way: Way, key: &[u8], value: &[u8]) -> bool {
-        assert!(key.len() <= KEY_MAX, "a key of {} bytes: realms refuse them above {KEY_MAX}", key.len());
+        assert!(
+            key.len() <= STORED_KEY_MAX,
+            "a key of {} bytes: realms refuse them above {KEY_MAX}",
+            key.len()
+        );
         let key_sum = hash64(key);
         let mut put = Put { key, value, key_sum, replaced: None, tray: &mut self.tray };
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
-            Node::Leaf(page) => {
-                let split = page::put(page, way.place, &mut put);
-                split.into_iter().map(|(s, page)| (s, Node::Leaf(page))).collect()
+            Node::Leaf(leaf) => {
+                let split = page::put(put.tray.changes.touch(leaf), way.place, &mut put);
+                split.into_iter().map(|(s, page)| (s, Node::Leaf(put.tray.changes.adopt(page)))).collect()
             }
             Node::Inner(inner) => {
                 let split = inner.put(way, &mut put);
@@ -261,7 +281,7 @@ impl Table {
         };
         let replaced = put.replaced;
         if !split.is_empty() {
-            let old = std::mem::replace(&mut self.root, Node::Leaf(page::empty()));
+            let old = std::mem::replace(&mut self.root, Node::Leaf(Leaf::empty()));
             let nodes = std::iter::once((Vec::new(), old)).chain(split).collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
@@ -284,9 +304,9 @@ impl Table {
         let Some(value) = self.get(key) else { return false };
         let (sum, len) = (content(hash64(key), value), key.len() + value.len());
         match &mut self.root {
-            Node::Leaf(page) => {
-                let at = View(page).find(key).expect("just seen");
-                page::remove(page, at, &mut self.tray);
+            Node::Leaf(leaf) => {
+                let at = View(leaf).find(key).expect("just seen");
+                page::remove(self.tray.changes.touch(leaf), at, &mut self.tray);
             }
             Node::Inner(inner) => {
                 inner.remove(key, &mut self.tray);
@@ -306,7 +326,7 @@ impl Table {
             self.root = match &inner.children {
                 Children::Leaves(pages) if pages.len() == 1 => Node::Leaf(pages[0].clone()),
                 Children::Inners(inners) if inners.len() == 1 => Node::Inner(inners[0].clone()),
-                children if children.len() == 0 => Node::Leaf(page::empty()),
+                children if children.len() == 0 => Node::Leaf(Leaf::empty()),
                 _ => return,
             };
         }
@@ -330,7 +350,22 @@ impl Table {
     /// A copy of the current table that can be read in any way. Takes the same time for any size.
     pub fn view(&self) -> Table {
         let Table { root, count, bytes, digest, .. } = self;
-        Table { root: root.clone(), count: *count, bytes: *bytes, digest: *digest, ..Table::default() }
+        let tray = Tray::with(self.tray.changes.for_view());
+        Table {
+            root: root.clone(),
+            count: *count,
+            bytes: *bytes,
+            digest: *digest,
+            tray,
+            ahead: None,
+            notes: None,
+        }
+    }
+
+    /// If the table was just opened from a checkpoint: the records that its realm has asked to note (`checkpoint::Note`). The
+    /// realm derives its indexes from them, without reading any leaf.
+    pub fn take_notes(&mut self) -> Option<Table> {
+        self.notes.take().map(|notes| *notes)
     }
 
     /// A frozen view of the current table, to be read once. Takes the same time for any size.

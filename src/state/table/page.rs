@@ -24,6 +24,9 @@ pub(super) type Page = Arc<[u8]>;
 /// The largest page with more than one record: 4 KiB, including the overhead of allocator and reference count. 8
 /// KiB were no faster to read and 10 % slower to write, and copies of pages caused longer stalls.
 pub(super) const PAGE_MAX: usize = 4096 - RIM;
+/// Records above this size on average share a page of at most `PAGE_MAX / 2`. A checkpoint writes whole pages, so a change of
+/// one record of 1 KB would otherwise cost three times its size.
+const LARGE: usize = 512;
 /// A page with less content is merged with a neighbour, if possible.
 pub(super) const PAGE_LOW: usize = PAGE_MAX / 4;
 /// The overhead of allocator and reference count for each page.
@@ -47,6 +50,10 @@ pub struct Key<'a> {
 impl<'a> Key<'a> {
     pub(super) fn whole(key: &'a [u8]) -> Key<'a> {
         Key { prefix: &[], tail: key }
+    }
+
+    pub(super) fn of(prefix: &'a [u8], tail: &'a [u8]) -> Key<'a> {
+        Key { prefix, tail }
     }
 
     pub fn len(&self) -> usize {
@@ -96,7 +103,7 @@ impl<'a> Key<'a> {
     }
 
     /// The rest of the key after its first `skip` bytes, as it is stored in a page with a prefix of that length.
-    fn tail_after(&self, skip: usize, out: &mut Vec<u8>) {
+    pub(super) fn tail_after(&self, skip: usize, out: &mut Vec<u8>) {
         if skip <= self.prefix.len() {
             out.extend_from_slice(&self.prefix[skip..]);
             out.extend_from_slice(self.tail);
@@ -332,11 +339,10 @@ pub(super) fn put(page: &mut Page, place: Result<usize, usize>, put: &mut Put<'_
             respell(page, at, true, put)
         }
         Err(at) => {
-            let fits = put.key.starts_with(view.prefix()) && view.count() > 0;
-            if fits {
+            if put.key.starts_with(view.prefix()) && view.count() > 0 {
                 let tail = &put.key[view.prefix().len()..];
                 let need = SLOT + RECORD + tail.len() + put.value.len();
-                if view.live() + need <= PAGE_MAX {
+                if fits(view.live() + need, view.count() + 1) {
                     if need > view.gap() && view.dead() == 0 {
                         grow(page, need, put.tray);
                     }
@@ -422,6 +428,12 @@ fn set_slot(bytes: &mut [u8], slot: usize, tail: &[u8], offset: usize) {
     set_u16(bytes, slot + 6, tail.len());
 }
 
+/// Whether `count` records that take `bytes` belong in one page.
+#[inline]
+pub(super) fn fits(bytes: usize, count: usize) -> bool {
+    count == 1 || bytes <= PAGE_MAX.min((count * LARGE).max(PAGE_MAX / 2))
+}
+
 /// The size to allocate for `need` bytes, rounded up as the allocator would do anyway.
 #[inline]
 fn class(need: usize) -> usize {
@@ -466,7 +478,7 @@ fn respell(page: &mut Page, at: usize, replaces: bool, put: &mut Put<'_>) -> Spl
     } else {
         entries.insert(at, new);
     }
-    if packed(&entries) <= PAGE_MAX || entries.len() == 1 {
+    if fits(packed(&entries), entries.len()) {
         let packed = pack(&entries, put.tray);
         put.tray.give(std::mem::replace(page, packed));
         return Split::new();
@@ -493,11 +505,11 @@ fn respell(page: &mut Page, at: usize, replaces: bool, put: &mut Put<'_>) -> Spl
 /// How many of these records go into the next page of a split.
 fn fitting(entries: &[(Key<'_>, &[u8])]) -> usize {
     let mut take = entries.len();
-    if take > 1 && packed(entries) > PAGE_MAX {
+    if !fits(packed(entries), take) {
         take = half(entries);
     }
     // A single different key shortens the common prefix, and so makes all keys longer.
-    while take > 1 && packed(&entries[..take]) > PAGE_MAX {
+    while !fits(packed(&entries[..take]), take) {
         take /= 2;
     }
     take
@@ -534,7 +546,12 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], tray: &mut Tray) -> Page {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return empty() };
     let need = packed(entries);
     let alone = entries.len() == 1 && need > PAGE_MAX;
-    let size = if alone { need } else { class(need).min(PAGE_MAX) };
+    let size = match entries.len() {
+        _ if alone => need,
+        // A large record rarely gets a neighbour, so its page needs no room to grow.
+        1 if need > LARGE => need.next_multiple_of(16),
+        _ => class(need).min(PAGE_MAX),
+    };
     let shared = if entries.len() == 1 { first.0.len() } else { first.0.shared_with(&last.0) };
     let scratch = &mut tray.bytes;
     scratch.clear();

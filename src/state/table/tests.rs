@@ -186,9 +186,9 @@ fn a_page_is_released_once_it_is_read() {
     }
     let first = |table: &Table| match &table.root {
         Node::Inner(inner) => match &inner.children {
-            Children::Leaves(pages) => Arc::downgrade(&pages[0]),
+            Children::Leaves(pages) => Arc::downgrade(pages[0].page()),
             Children::Inners(inners) => match &inners[0].children {
-                Children::Leaves(pages) => Arc::downgrade(&pages[0]),
+                Children::Leaves(pages) => Arc::downgrade(pages[0].page()),
                 Children::Inners(_) => panic!("higher than expected"),
             },
         },

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::changes::Changes;
 use super::page::{Page, RIM, STEP};
 
 /// The maximum number of free pages kept of each size.
@@ -21,9 +22,14 @@ pub(super) struct Tray {
     /// The extra cost of writes to pages and nodes that a frozen view shares: the number of pages copied, where
     /// nodes count as many pages as take the same time.
     pub copied: u64,
+    pub changes: Changes,
 }
 
 impl Tray {
+    pub fn with(changes: Changes) -> Tray {
+        Tray { changes, ..Tray::default() }
+    }
+
     /// An exclusively owned page of `size` bytes, with arbitrary content.
     pub fn page(&mut self, size: usize) -> Page {
         let spare = place(size).and_then(|place| self.spares[place].pop());

@@ -21,6 +21,7 @@ use links::Links;
 use quorate_base::sum::{hash64, hash128_seeded};
 
 use crate::table::OutOfOrder;
+use crate::varint;
 
 /// A block is full with the entry that reaches this size. 4 GiB are eight thousand blocks, which take less than a millisecond
 /// to freeze.
@@ -51,7 +52,7 @@ pub struct Block {
     pub first: u64,
     /// The end of each entry, u32 LE.
     pub ends: Vec<[u8; 4]>,
-    /// For each entry: the distance to the one that it follows (see `distance`; 0: none) | its body.
+    /// For each entry: the distance to the one that it follows (a `varint`; 0: none) | its body.
     pub bytes: Vec<u8>,
     /// The block's contribution to the digest, once it is full.
     sum: u128,
@@ -101,7 +102,7 @@ impl Block {
     fn entry(&self, at: usize) -> Entry<'_> {
         let (number, mut body) = (self.first + at as u64, self.stored(at));
         let bytes = body.len();
-        let back = distance::take(&mut body).unwrap_or_default();
+        let back = varint::take(&mut body).unwrap_or_default();
         Entry { number, follows: number.checked_sub(back).filter(|_| back > 0), body, bytes }
     }
 
@@ -176,7 +177,7 @@ impl Trail {
     pub fn push(&mut self, follows: Option<u64>, turn: Turn, parts: &[&[u8]]) -> usize {
         let back = follows.map_or(0, |other| self.end - other);
         self.append(back, turn, |bytes| {
-            distance::write(back, bytes);
+            varint::write(back, bytes);
             parts.iter().for_each(|part| bytes.extend_from_slice(part));
         })
     }
@@ -195,7 +196,7 @@ impl Trail {
         for (number, end) in (first..).zip(ends) {
             let end = u32::from_le_bytes(*end) as usize;
             let mut stored = bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(refused)?;
-            let back = distance::take(&mut stored).filter(|back| *back <= number).ok_or(refused)?;
+            let back = varint::take(&mut stored).filter(|back| *back <= number).ok_or(refused)?;
             self.links.push(number, back);
             start = end;
         }
@@ -363,29 +364,5 @@ impl Trail {
     /// A frozen view of the current trail, to be read once.
     pub fn freeze(&self) -> FrozenTrail {
         FrozenTrail::new(self.blocks.clone(), self.len(), self.bytes, self.digest())
-    }
-}
-
-/// Variable-length numbers: seven bits in each byte, lowest first; all bytes but the last have the eighth bit set.
-mod distance {
-    pub fn write(mut number: u64, out: &mut Vec<u8>) {
-        while number >= 128 {
-            out.push(number as u8 | 128);
-            number >>= 7;
-        }
-        out.push(number as u8);
-    }
-
-    /// Takes a number off the front.
-    pub fn take(input: &mut &[u8]) -> Option<u64> {
-        let mut number = 0;
-        for (at, &byte) in input.iter().enumerate().take(10) {
-            number |= u64::from(byte & 127) << (7 * at);
-            if byte < 128 {
-                *input = &input[at + 1..];
-                return Some(number);
-            }
-        }
-        None
     }
 }

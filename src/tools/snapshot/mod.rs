@@ -28,7 +28,7 @@ enum Action {
         /// Must not exist.
         #[arg(required_unless_present_any = ["to", "to_command"])]
         file: Option<PathBuf>,
-        /// Fetch the newest existing snapshot instead of taking one; needs no leader.
+        /// Save the state that one node has now, without asking a leader how far the cluster is.
         #[arg(long)]
         existing: bool,
         #[command(flatten)]

@@ -1,4 +1,5 @@
 //! `quorate snapshot replay`: brings a snapshot up to a later moment, with the log in a member's data directory.
+//! Without a snapshot, it starts from the checkpoint in that directory.
 //!
 //! Applies the batches after the snapshot as a node does, up to the wanted one. The result is the snapshot that the node would
 //! have taken there, so `restore` needs no special case.
@@ -7,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_base::ports::{File, Media};
-use quorate_base::{Block, BlockMut, Index, date};
+use quorate_base::{Block, BlockMut, Index, PAGE, date};
 use quorate_drive::{Dir, Files};
 use quorate_journal::parcel::Base;
 use quorate_journal::{Batch, Examined, Expect, Params, examine, snapshot};
+use quorate_pipeline::{checkpoints, snapshot_files};
 use quorate_realms::machine::Applied;
 use quorate_realms::{Effects, Machine, Stamp};
 use quorate_state::Command;
@@ -21,8 +23,8 @@ use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The snapshot to start from.
-    file: PathBuf,
+    /// The snapshot to start from [default: the newest intact checkpoint or snapshot in the data directory]
+    file: Option<PathBuf>,
     /// A data directory with the log after the snapshot: of a stopped member, or a copy. Of several members, take the one whose
     /// log ends with the latest epoch, and of those the one with the highest batch: it has all acknowledged writes.
     #[arg(long, value_name = "DIR")]
@@ -55,15 +57,20 @@ pub fn run(args: &Args) -> Result<(), String> {
     if args.to.exists() {
         return Err(of(&args.to, &"it exists; name another file"));
     }
-    let (_, checked, mut machine) = standalone::load(&args.file)?;
-    let cluster = checked.trailer.cluster;
-    let base = snapshot::base_of(&checked.seal)
-        .ok_or_else(|| of(&args.file, &"it comes from a build whose snapshots do not support replay"))?;
+    let given = args.file.as_ref().map(|file| {
+        let (_, checked, machine) = standalone::load(file)?;
+        let base = snapshot::base_of(&checked.seal)
+            .ok_or_else(|| of(file, &"it comes from a build whose snapshots do not support replay"))?;
+        Ok::<_, String>((checked.trailer.cluster, (base, machine)))
+    });
+    let (cluster, given) = given.transpose()?.unzip();
     let in_log = |why: &dyn std::fmt::Display| of(&args.log, why);
     let dir = Dir::open_read_only(&args.log).map_err(|why| why.to_string())?;
     let mut media = Files::new(Arc::new(dir));
-    let expect = Expect { cluster: Some(cluster), node: None };
-    let found = examine(&mut media, &Params::default(), expect).map_err(|why| in_log(&why))?;
+    let found = examine(&mut media, &Params::default(), Expect { cluster, node: None })
+        .map_err(|why| in_log(&why))?;
+    let own = || newest_state(&mut media, &args.log, &found, args.until).map_err(|why| in_log(&why));
+    let (cluster, (base, mut machine)) = (found.sup.cluster, given.map_or_else(own, Ok)?);
     let last = replay(&mut media, &found, &mut machine, base, args.until).map_err(|why| in_log(&why))?;
 
     let part = args.to.with_added_extension("part");
@@ -83,9 +90,49 @@ pub fn run(args: &Args) -> Result<(), String> {
         last.base.epoch,
         last.wall_ms.map(|ms| format!(", written at {}", date(ms))).unwrap_or_default(),
         last.base.index.0 - base.index.0,
-        args.file.display()
+        args.file.as_ref().map_or(format!("batch {}", base.index), |file| file.display().to_string())
     );
     Ok(())
+}
+
+/// Loads the newest state in the data directory that is intact, and not later than the wanted batch.
+fn newest_state(
+    media: &mut impl Media,
+    dir: &Path,
+    found: &Examined,
+    until: Option<Until>,
+) -> Result<(Base, Machine), String> {
+    let is_early = |index: Index| match until {
+        Some(Until::Batch(wanted)) => index <= wanted,
+        Some(Until::Time(wanted)) => {
+            found.log.slot(index).and_then(|slot| slot.head).is_none_or(|head| head.wall_ms <= wanted)
+        }
+        None => true,
+    };
+    let mut why =
+        "it has no checkpoint or snapshot that is early enough; name a snapshot to start from".to_owned();
+    let indexes =
+        found.snapshots.iter().rev().filter(|index| is_early(**index) && **index <= found.log.last());
+    for file in indexes.flat_map(|index| [File::Snapshot(*index), File::Twin(*index)]) {
+        let Ok((base, length, root)) = snapshot_files::sealed(media, found.sup.cluster, file) else {
+            continue;
+        };
+        let mut read = |file, offset, into: &mut [u8]| media.read(file, offset, into);
+        let loaded = match root {
+            Some(root) => checkpoints::load(base, &root, read).map(Some),
+            None => checkpoints::load_image(base, length, |offset, len| {
+                let mut pages = BlockMut::zeroed(snapshot::whole(offset % PAGE as u64 + len as u64) as usize);
+                let done = read(file, offset - offset % PAGE as u64, pages.bytes_mut());
+                done.map_or(Vec::new(), |()| pages.bytes()[offset as usize % PAGE..][..len].to_vec())
+            }),
+        };
+        let snapshot = || standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine);
+        match loaded.and_then(|machine| machine.map_or_else(snapshot, Ok)) {
+            Ok(machine) => return Ok((base, machine)),
+            Err(damage) => why = damage,
+        }
+    }
+    if found.log.first() <= Index(1) { Ok((Base::default(), Machine::new())) } else { Err(why) }
 }
 
 /// The position that the state has reached.

@@ -51,7 +51,8 @@ pub fn publish(part: &Path, path: &Path) -> std::io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Makes every node take a snapshot now, and returns the first node that has it.
+/// Puts a mark into the log, and returns the first node whose state has passed it. An older release sends only a snapshot that
+/// it has written, so this waits for the snapshot or checkpoint that the mark causes.
 fn take(nodes: &Nodes) -> Result<Door, String> {
     // A follower forwards the order to the leader. Older releases do not, so there the leader is asked directly.
     let order = || {

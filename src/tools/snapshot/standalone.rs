@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use quorate_base::ports::{self, DiskFault, Media};
 use quorate_base::{Block, Index, PAGE};
+use quorate_journal::pages::{self, Root};
 use quorate_journal::snapshot::{BadSnapshot, Checked, Trailer, check};
 use quorate_realms::Machine;
-use quorate_state::snapshot::Loader;
+use quorate_state::snapshot::{Damaged, Loader};
 
 pub struct StandaloneFile {
     pub path: PathBuf,
@@ -88,10 +89,19 @@ fn look(path: &Path) -> Result<(StandaloneFile, Trailer), String> {
     }
 }
 
+const NO_SNAPSHOT: &str = "it belongs to a checkpoint, and is no snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
+
 /// Checks a snapshot against its own seal.
 pub fn verify(path: &Path) -> Result<Trailer, String> {
     let (mut standalone, trailer) = look(path)?;
-    Ok(standalone.check(&trailer, |_| {})?.trailer)
+    let mut is_root = None;
+    let checked =
+        standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::length_of(bytes).is_some()))?;
+    if is_root == Some(true) {
+        Err(format!("{}: {NO_SNAPSHOT}", path.display()))
+    } else {
+        Ok(checked.trailer)
+    }
 }
 
 /// Checks a snapshot, and loads it as a node would.
@@ -104,8 +114,10 @@ pub fn load(path: &Path) -> Result<(StandaloneFile, Checked, Machine), String> {
         }
     })?;
     let at = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    if let Some(why) = bad {
-        return Err(at(&why));
+    match bad {
+        Some(Damaged::Version { version: pages::VERSION }) => return Err(at(&NO_SNAPSHOT)),
+        Some(why) => return Err(at(&why)),
+        None => {}
     }
     let mut machine = Machine::new();
     machine.install(loader.finish().map_err(|e| at(&e))?).map_err(|e| at(&e))?;

@@ -63,7 +63,16 @@ function people({ members }) {
     ["batches behind", told((one) => number(one.lag)), "number"],
     ["data", told((one) => bytes(one.disk.state)), "number"],
     ["disk", told((one) => el("span", {}, `${bytes(one.disk.taken)} of ${bytes(one.disk.bound)}`, full(one.disk))), "number long"],
+    ["checkpoint", told((one) => checkpoint(one.checkpoint) ?? quiet("–")), "number long"],
   ], members, (one) => ({ class: one.role === "leader" ? "leader" : null }));
+}
+
+/// What the node is doing about its checkpoints. Older releases have none.
+function checkpoint(now) {
+  if (!now) return null;
+  if (now.missing_leaves > 0) return `${number(now.missing_leaves)} leaves to read`;
+  if (now.running_bytes === 0) return `${bytes(now.changed_bytes)} changed`;
+  return el("span", {}, `writing ${bytes(now.running_bytes)}`, full({ taken: now.running_done_bytes, bound: now.running_bytes }));
 }
 
 /// A bar that shows how much of the space is used.

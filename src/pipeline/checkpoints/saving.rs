@@ -1,0 +1,251 @@
+//! Decides when a checkpoint is due, and writes it in slices.
+
+use std::sync::Arc;
+
+use quorate_base::{Index, Nanos};
+use quorate_journal::pages::Root;
+use quorate_journal::parcel::{Base, StoreIn};
+use quorate_realms::machine::Machine;
+use quorate_state::checkpoint::{Ledger, Step, Writing};
+
+use super::{CheckpointCounters, CheckpointLimits, Setup};
+use crate::parcel::ApplyOut;
+use crate::volume::Volume;
+
+/// Strips that the store has and that are not durable yet.
+const IN_FLIGHT: usize = 12;
+/// Records of this average size mostly have a leaf each, so a checkpoint writes little that has not changed.
+const LARGE_RECORD: u64 = 700;
+/// Checkpoints may always take this many bytes a second of the disk's time.
+const SPARE_RATE: u64 = 16 << 20;
+/// How often the changes are weighed while the log grows by one allowance.
+const LOOKS: u64 = 64;
+
+pub struct Checkpointer {
+    limits: CheckpointLimits,
+    strip_bytes: u64,
+    volume: Arc<Volume>,
+    ledger: Ledger,
+    running: Option<Running>,
+    /// The index of the newest checkpoint or snapshot, and when it began or was loaded.
+    newest: Index,
+    since: Nanos,
+    /// Bytes of batches that were applied since then, and their amount when the changes were last weighed.
+    log_bytes: u64,
+    weighed_at: u64,
+    /// The next checkpoint is due. It has an allowance if it is one of the frequent ones.
+    is_wanted: bool,
+    is_frequent: bool,
+    /// After a failure or a repair: the next one does not begin before this time.
+    not_before: Nanos,
+}
+
+struct Running {
+    base: Base,
+    writing: Writing,
+    is_frequent: bool,
+    in_flight: usize,
+    stage: Stage,
+}
+
+enum Stage {
+    Writing,
+    /// The root waits for the last strips.
+    Written {
+        strips: Vec<u64>,
+        manifest: Vec<u8>,
+    },
+    /// With the length of the image.
+    Sealing(u64),
+}
+
+impl Checkpointer {
+    pub fn new(setup: &Setup) -> Checkpointer {
+        Checkpointer {
+            limits: setup.limits,
+            strip_bytes: setup.strip_bytes,
+            volume: setup.volume.clone(),
+            ledger: Ledger::new(setup.strip_bytes),
+            running: None,
+            newest: Index(0),
+            since: Nanos(0),
+            log_bytes: 0,
+            weighed_at: 0,
+            is_wanted: false,
+            is_frequent: false,
+            not_before: Nanos(0),
+        }
+    }
+
+    fn counters(&self) -> &CheckpointCounters {
+        &self.volume.checkpoints
+    }
+
+    /// The index of the checkpoint that is being written.
+    pub fn running(&self) -> Option<Index> {
+        self.running.as_ref().map(|running| running.base.index)
+    }
+
+    /// A snapshot at this index is on the disk. Its file must not be replaced by a root.
+    pub fn on_snapshot(&mut self, index: Index) {
+        self.newest = self.newest.max(index);
+    }
+
+    /// The state was replaced. Returns the index of the checkpoint that this abandons.
+    pub fn on_loaded(&mut self, now: Nanos, ledger: Option<Ledger>) -> Option<Index> {
+        self.ledger = ledger.unwrap_or_else(|| Ledger::new(self.strip_bytes));
+        (self.since, self.log_bytes, self.weighed_at) = (now, 0, 0);
+        let abandoned = self.running.take().map(|running| running.base.index);
+        self.publish();
+        abandoned
+    }
+
+    /// Asks for a checkpoint, unless one above this index has begun already.
+    pub fn want(&mut self, above: Index) {
+        if self.newest.max(self.running().unwrap_or_default()) <= above {
+            (self.is_wanted, self.not_before) = (true, Nanos(0));
+        }
+    }
+
+    pub fn on_damaged(&mut self, strip: u64) {
+        self.ledger.on_damaged(strip);
+        self.is_wanted = true;
+        self.publish();
+    }
+
+    /// A batch of this length was applied.
+    pub fn on_batch(&mut self, now: Nanos, length: u64, machine: &Machine) {
+        self.log_bytes += length;
+        if self.log_bytes - self.weighed_at >= self.limits.allowance / LOOKS {
+            self.weighed_at = self.log_bytes;
+            self.is_frequent = self.pays_off(now, machine);
+        }
+    }
+
+    /// Whether the log since the last checkpoint would make a start slow, and a checkpoint now is cheap. It is not cheap if small
+    /// records change all over a large table: a checkpoint then writes many times the bytes of the log, however soon it comes.
+    fn pays_off(&self, now: Nanos, machine: &Machine) -> bool {
+        let (changed, (records, bytes)) = (self.weigh(machine), machine.table_size());
+        let is_slow = changed.leaves >= self.limits.leaves || self.log_bytes >= self.limits.log_bytes;
+        let spare = now.since(self.since).as_millis().saturating_mul(SPARE_RATE / 1000);
+        let is_cheap = bytes >= records * LARGE_RECORD
+            || changed.bytes <= (self.log_bytes / 2 * 3).min(bytes / 4).saturating_add(spare);
+        bytes >= self.limits.large && is_slow && is_cheap
+    }
+
+    /// Returns the changes of the state, and publishes them.
+    pub fn weigh(&self, machine: &Machine) -> quorate_state::table::Changed {
+        let changed = machine.changed();
+        self.counters().changed_leaves.set(changed.leaves);
+        self.counters().changed_bytes.set(changed.bytes);
+        changed
+    }
+
+    /// When a checkpoint at this index may begin; never, if none is due.
+    pub fn begins_at(&self, index: Index) -> Nanos {
+        let is_due = self.is_wanted || self.is_frequent;
+        let is_free = self.running.is_none() && !self.ledger.is_merging() && index > self.newest;
+        if is_due && is_free { self.not_before } else { Nanos::MAX }
+    }
+
+    /// Begins a checkpoint of the state, which is that after the batch at `base`.
+    pub fn begin(&mut self, now: Nanos, base: Base, machine: &mut Machine) {
+        // The page files may take what is planned for two and a half snapshots. Leave room to write the whole state again.
+        let planned = (self.volume.state.read() / 7).saturating_mul(20);
+        let room = planned.saturating_sub(machine.size().1 / 4 * 5);
+        machine.settle();
+        let writing = Writing::begin(&mut self.ledger, machine, room);
+        let is_frequent = std::mem::take(&mut self.is_frequent);
+        self.running = Some(Running { base, writing, is_frequent, in_flight: 0, stage: Stage::Writing });
+        (self.is_wanted, self.since, self.log_bytes, self.weighed_at) = (false, now, 0, 0);
+        self.weigh(machine);
+    }
+
+    /// Whether `step` has something to do.
+    pub fn has_work(&self) -> bool {
+        self.running.as_ref().map_or(self.ledger.is_merging(), |running| match running.stage {
+            Stage::Writing => running.in_flight < IN_FLIGHT,
+            Stage::Written { .. } => running.in_flight == 0,
+            Stage::Sealing(_) => false,
+        })
+    }
+
+    /// Does a slice of work. Returns a message for the order stage, if there is one.
+    pub fn step(&mut self, now: Nanos, machine: &mut Machine) -> Option<ApplyOut> {
+        let Some(running) = &mut self.running else {
+            self.ledger.merge();
+            return None;
+        };
+        let (base, index) = (running.base, running.base.index);
+        if let Stage::Written { strips, manifest } = &mut running.stage {
+            let (strips, manifest) = (std::mem::take(strips), std::mem::take(manifest));
+            running.stage =
+                Stage::Sealing(Root::image_length_of(self.strip_bytes, strips.len(), manifest.len()));
+            return Some(ApplyOut::Store(StoreIn::CheckpointRoot { base, strips, manifest }));
+        }
+        match running.writing.step(&self.ledger, machine) {
+            Step::More => None,
+            Step::Planned(whole) => {
+                // After a long interval, the allowance shrinks from one checkpoint to the next instead of all at once.
+                let allowance = running.is_frequent.then_some(self.limits.allowance.max(whole / 4));
+                self.counters().running_bytes.set(whole);
+                Some(ApplyOut::Store(StoreIn::CheckpointBegin { index, whole, allowance }))
+            }
+            Step::Strip(number, block) => {
+                running.in_flight += 1;
+                Some(ApplyOut::Store(StoreIn::Strip { index, number, block }))
+            }
+            Step::Done { manifest, strips } => {
+                running.stage = Stage::Written { strips, manifest };
+                None
+            }
+            Step::Overtaken => self.on_sealed(now, index, false),
+        }
+    }
+
+    pub fn on_written(&mut self, index: Index) {
+        if let Some(running) = self.running.as_mut().filter(|running| running.base.index == index) {
+            running.in_flight = running.in_flight.saturating_sub(1);
+            self.counters().written_bytes.add(self.strip_bytes);
+            self.counters().running_done_bytes.add(self.strip_bytes);
+        }
+    }
+
+    /// The store has sealed the root, or has given up. Returns the result for the order stage.
+    pub fn on_sealed(&mut self, now: Nanos, index: Index, verified: bool) -> Option<ApplyOut> {
+        let Running { base, writing, stage, .. } =
+            self.running.take_if(|running| running.base.index == index)?;
+        // Several times as long as the attempt may have taken.
+        let pause = Nanos::for_bytes(8 * self.counters().running_done_bytes.read(), 256 << 20);
+        let retry_at = now.plus(pause.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)));
+        let result = match stage {
+            Stage::Sealing(length) if verified => {
+                writing.commit(&mut self.ledger);
+                self.newest = self.newest.max(index);
+                self.counters().completed.add(1);
+                if self.ledger.damaged() > 0 && !self.is_wanted {
+                    (self.is_wanted, self.not_before) = (true, retry_at);
+                }
+                ApplyOut::Snapshot { base, length }
+            }
+            _ => {
+                writing.abandon(&mut self.ledger);
+                self.counters().abandoned.add(1);
+                (self.is_wanted, self.not_before) = (true, retry_at);
+                ApplyOut::SnapshotLost { index }
+            }
+        };
+        self.publish();
+        Some(result)
+    }
+
+    fn publish(&self) {
+        let counters = self.counters();
+        counters.used_bytes.set(self.ledger.bytes());
+        counters.damaged_strips.set(self.ledger.damaged() as u64);
+        if self.running.is_none() {
+            counters.running_bytes.set(0);
+            counters.running_done_bytes.set(0);
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Page files: writes the strips of a checkpoint into free places, and then its root.
+//!
+//! A place is free when no root on the disk lists it, the state does not build on it, and no write to it is in flight. So the
+//! store keeps no free list on disk, and a crash at any moment leaves every root intact.
+
+mod pace;
+mod reads;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use pace::Pace;
+use quorate_base::planted::{self, Bug};
+use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_base::{Block, Index, Nanos, sum};
+use quorate_journal::pages::{Root, Strip, locate, places_per_file};
+use quorate_journal::parcel::{Base, StoreIn, StoreOut};
+use quorate_journal::snapshot;
+use reads::{Gather, Scrubber};
+
+use super::Store;
+use super::ops::Op;
+use crate::snapshot_files::PageFiles;
+
+/// Strips that are being written or read back. A log write may have to wait for all of them.
+const IN_FLIGHT: usize = 4;
+
+/// An operation on a page file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Create(u32),
+    /// Writes a strip for the checkpoint with this life, or reads it back.
+    Write(u32, Strip),
+    Check(u32, Strip),
+    /// Reads the given part of a gather.
+    Gather(u64, usize),
+    Scrub(Strip),
+}
+
+#[derive(Default)]
+pub(super) struct Pages {
+    strip_bytes: u64,
+    files: BTreeSet<u32>,
+    creating: bool,
+    /// The number of places, and the free ones in descending order.
+    places: u32,
+    free: Vec<u32>,
+    /// Places that are being written or read back.
+    busy: BTreeSet<u32>,
+    /// The roots whose files exist, or may exist.
+    roots: BTreeMap<File, Arc<Root>>,
+    /// The checkpoint on which the state in memory builds. Its root file may be gone.
+    current: Option<Arc<Root>>,
+    attempt: Option<Attempt>,
+    lives: u32,
+    /// The process is about to end: strips are written at full speed.
+    hurries: bool,
+    gathers: BTreeMap<u64, Gather>,
+    next_gather: u64,
+    scrubber: Scrubber,
+}
+
+/// The checkpoint that is being written.
+struct Attempt {
+    index: Index,
+    life: u32,
+    /// Each strip is read back before it counts as written.
+    verifies: bool,
+    queue: VecDeque<(u64, Block)>,
+    /// The strips that were started, in order.
+    strips: Vec<Strip>,
+    pace: Pace,
+}
+
+impl Pages {
+    pub fn new(strip_bytes: u64, found: PageFiles) -> Pages {
+        let per_file = places_per_file(strip_bytes);
+        let ends = found.files.iter().map(|&(nth, len)| nth * per_file + len.div_ceil(strip_bytes) as u32);
+        let listed = found.roots.iter().flat_map(|(_, root)| &root.strips).map(|strip| strip.place + 1);
+        Pages {
+            strip_bytes,
+            places: ends.chain(listed).max().unwrap_or(0),
+            files: found.files.iter().map(|file| file.0).collect(),
+            roots: found.roots.into_iter().map(|(file, root)| (file, Arc::new(root))).collect(),
+            ..Pages::default()
+        }
+    }
+
+    pub fn doing(&self) -> String {
+        let attempt =
+            self.attempt.as_ref().map(|attempt| (attempt.index, attempt.queue.len(), &attempt.pace));
+        format!("checkpoint {attempt:?}")
+    }
+
+    /// How many bytes the log may take before the checkpoint has made more progress.
+    pub fn log_may_take(&self, taken: u64) -> u64 {
+        self.attempt.as_ref().map_or(u64::MAX, |attempt| attempt.pace.log_may_take(taken))
+    }
+
+    pub fn on_appended(&mut self, bytes: u64) {
+        self.attempt.iter_mut().for_each(|attempt| attempt.pace.appended += bytes);
+    }
+
+    pub fn on_recycled(&mut self, bytes: u64) {
+        self.attempt.iter_mut().for_each(|attempt| attempt.pace.room += bytes);
+    }
+
+    pub fn newest_root(&self) -> Option<&Arc<Root>> {
+        self.roots.values().max_by_key(|root| root.index)
+    }
+
+    /// This snapshot file is gone, or is being replaced.
+    pub fn on_removed(&mut self, file: File) {
+        if self.roots.remove(&file).is_some() {
+            self.find_free();
+        }
+    }
+
+    /// The state was loaded from this file, or saved in it.
+    fn on_kept(&mut self, file: File) {
+        if let Some(root) = self.roots.get(&file) {
+            let newest = self.newest_root().filter(|_| planted::is(Bug::StripsOfNewestRoot));
+            self.current = Some(newest.unwrap_or(root).clone());
+        }
+    }
+
+    /// Stops the checkpoint at this index, if its strips are being written. Returns whether they were.
+    fn cancel(&mut self, index: Index) -> bool {
+        self.attempt.take_if(|attempt| attempt.index == index).is_some()
+    }
+
+    fn find_free(&mut self) {
+        let Some(attempt) = &self.attempt else { return };
+        let mut is_held = vec![false; self.places as usize];
+        let roots = self.roots.values().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current);
+        let strips = roots.flat_map(|root| &root.strips).chain(&attempt.strips);
+        for place in strips.map(|strip| strip.place).chain(self.busy.iter().copied()) {
+            is_held[place as usize] = true;
+        }
+        self.free = (0..self.places).rev().filter(|place| !is_held[*place as usize]).collect();
+    }
+}
+
+impl Store {
+    /// Takes a parcel for snapshot files, of which some are roots, or gives it back because it must wait.
+    pub(super) fn accept_snapshot(&mut self, parcel: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
+        match parcel {
+            StoreIn::SnapshotRead { ticket, index, offset, len }
+                if self.read_image(self.snapshots.name(index), ticket, offset, len, disk) =>
+            {
+                return None;
+            }
+            StoreIn::SnapshotChunk { index, offset: 0, .. }
+                if self.snapshots.may_begin(index, &mut self.ops, disk) =>
+            {
+                self.pages.on_removed(self.snapshots.free_name(index));
+            }
+            StoreIn::SnapshotKeep { index } => self.pages.on_kept(self.snapshots.name(index)),
+            StoreIn::SnapshotDrop { index } if self.pages.cancel(index) => {
+                self.out.push_back(StoreOut::SnapshotSealed { index, verified: false });
+            }
+            _ => {}
+        }
+        self.snapshots.accept(parcel, &mut self.ops, disk)
+    }
+
+    /// Takes a parcel for checkpoints, or gives it back because it must wait.
+    pub(super) fn accept_pages(
+        &mut self,
+        now: Nanos,
+        parcel: StoreIn,
+        disk: &mut impl Disk,
+    ) -> Option<StoreIn> {
+        match parcel {
+            StoreIn::CheckpointBegin { index, whole, allowance } => {
+                // Checkpoints that follow each other closely take much of the disk's time. If peers can replace a damaged one,
+                // the scrubber reads them back later.
+                let verifies = allowance.is_none() || self.log.sup().marks.config.majority() == 1;
+                let pace =
+                    Pace::new(now, whole, allowance, self.log.taken(), self.log.left(!self.is_blocked()));
+                let pages = &mut self.pages;
+                pages.lives += 1;
+                let (life, queue, strips) = (pages.lives, VecDeque::new(), Vec::new());
+                pages.attempt = Some(Attempt { index, life, verifies, queue, strips, pace });
+                pages.find_free();
+            }
+            StoreIn::Strip { index, number, block } => {
+                // Without an attempt, the checkpoint has failed meanwhile.
+                let attempt = self.pages.attempt.as_mut().filter(|attempt| attempt.index == index)?;
+                attempt.queue.push_back((number, block));
+            }
+            StoreIn::CheckpointRoot { base, strips, manifest } => {
+                let attempt = self.pages.attempt.as_ref().filter(|attempt| attempt.index == base.index)?;
+                let started = (attempt.strips.len() + attempt.queue.len()) as u64 * self.pages.strip_bytes;
+                let is_durable = attempt.pace.done == started || planted::is(Bug::RootBeforeStrips);
+                if !is_durable || !self.snapshots.may_begin(base.index, &mut self.ops, disk) {
+                    return Some(StoreIn::CheckpointRoot { base, strips, manifest });
+                }
+                self.write_root(base, &strips, manifest, disk);
+            }
+            StoreIn::PagesRead { ticket, at, len } => self.read_stream(ticket, at, len, disk),
+            StoreIn::PagesForget => self.pages.current = None,
+            StoreIn::Hurry => self.pages.hurries = true,
+            _ => unreachable!("only parcels for checkpoints come here"),
+        }
+        None
+    }
+
+    fn write_root(&mut self, base: Base, numbers: &[u64], manifest: Vec<u8>, disk: &mut impl Disk) {
+        let (pages, index) = (&mut self.pages, base.index);
+        let attempt = pages.attempt.take().expect("the caller has checked it");
+        let mut known = pages.current.iter().flat_map(|root| &root.strips).chain(&attempt.strips);
+        let strips = numbers.iter().map(|number| {
+            *known
+                .find(|strip| strip.number == *number)
+                .expect("a strip is in the previous checkpoint, or was just written")
+        });
+        let root = Root { index, strip_bytes: pages.strip_bytes, strips: strips.collect(), manifest };
+        pages.scrubber.unchecked.retain(|number| root.strip(*number).is_some());
+        if !attempt.verifies {
+            pages.scrubber.unchecked.extend(attempt.strips.iter().map(|strip| strip.number));
+        }
+        let file =
+            self.snapshots.write_whole(index, root.encode(), snapshot::seal(&base), &mut self.ops, disk);
+        pages.roots.insert(file, Arc::new(root));
+    }
+
+    /// Starts the writes and the background reads that are due. Returns when the next one is.
+    pub(super) fn turn_pages(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
+        let scrub_at = self.scrub(now, disk);
+        let (size, pages) = (self.pages.strip_bytes, &mut self.pages);
+        let Some(attempt) = &mut pages.attempt else { return scrub_at };
+        while pages.busy.len() < IN_FLIGHT && !attempt.queue.is_empty() && !pages.creating {
+            let due = attempt.pace.due(attempt.strips.len() as u64 * size, self.log.taken());
+            if due > now && !pages.hurries {
+                return due.min(scrub_at);
+            }
+            let place = pages.free.last().copied().unwrap_or(pages.places);
+            let (file, offset) = locate(place, size);
+            let nth = place / places_per_file(size);
+            if !pages.files.contains(&nth) {
+                pages.creating = true;
+                self.ops.create(Op::Pages(Step::Create(nth)), file, 0, disk);
+                break;
+            }
+            pages.places += u32::from(pages.free.pop().is_none());
+            let (number, block) = attempt.queue.pop_front().expect("checked above");
+            let strip = Strip { number, check: sum::hash64(&block), place };
+            attempt.strips.push(strip);
+            pages.busy.insert(place);
+            self.ops.write_at(Op::Pages(Step::Write(attempt.life, strip)), file, offset, block, disk);
+            if planted::is(Bug::RootBeforeStrips) {
+                self.out.push_back(StoreOut::StripWritten { index: attempt.index });
+            }
+        }
+        scrub_at
+    }
+
+    /// An operation has completed. If a strip cannot be written (the disk may be full), only the checkpoint is lost.
+    pub(super) fn on_pages(
+        &mut self,
+        step: Step,
+        result: Result<Option<Block>, DiskFault>,
+        disk: &mut impl Disk,
+    ) {
+        let (life, strip) = match step {
+            Step::Write(life, strip) | Step::Check(life, strip) => (life, strip),
+            Step::Gather(id, part) => return self.on_gathered(id, part, result.ok().flatten()),
+            Step::Scrub(strip) => return self.on_scrubbed(strip, result.ok().flatten()),
+            Step::Create(nth) => {
+                self.pages.creating = false;
+                return match result {
+                    Ok(_) => _ = self.pages.files.insert(nth),
+                    Err(fault) => self.fail_checkpoint(&fault, fault.is_no_room()),
+                };
+            }
+        };
+        let pages = &mut self.pages;
+        pages.busy.remove(&strip.place);
+        let Some(attempt) = pages.attempt.as_mut().filter(|attempt| attempt.life == life) else { return };
+        let (file, offset) = locate(strip.place, pages.strip_bytes);
+        match result {
+            Err(fault) if !planted::is(Bug::ForgiveFailedStrip) => {
+                self.fail_checkpoint(&fault, fault.is_no_room())
+            }
+            Ok(None)
+                if attempt.verifies
+                    && !planted::is(Bug::SkipReadBack)
+                    && !planted::is(Bug::RootBeforeStrips) =>
+            {
+                pages.busy.insert(strip.place);
+                self.ops.read(
+                    Op::Pages(Step::Check(life, strip)),
+                    file,
+                    offset,
+                    pages.strip_bytes as usize,
+                    disk,
+                );
+            }
+            Ok(Some(block)) if sum::hash64(&block) != strip.check => {
+                self.fail_checkpoint(
+                    &format_args!("{file} at offset {offset} does not hold what was written"),
+                    false,
+                );
+            }
+            _ => {
+                attempt.pace.done += pages.strip_bytes;
+                if !planted::is(Bug::RootBeforeStrips) {
+                    self.out.push_back(StoreOut::StripWritten { index: attempt.index });
+                }
+            }
+        }
+    }
+
+    fn fail_checkpoint(&mut self, why: &dyn std::fmt::Display, is_no_room: bool) {
+        let Some(Attempt { index, .. }) = self.pages.attempt.take() else { return };
+        tracing::error!("{why}; the checkpoint at {index} is abandoned, the log is kept");
+        self.snapshots.note_crowded(is_no_room);
+        self.out.push_back(StoreOut::SnapshotSealed { index, verified: false });
+    }
+}

@@ -1,0 +1,58 @@
+//! Invariants 39 to 41: checkpoints hold the state, stay intact while they count, and commands find their leaves in memory.
+
+use quorate_base::ports::{File, PageReader};
+use quorate_base::sum::hash64;
+use quorate_journal::pages::{Root, locate};
+use quorate_pipeline::checkpoints;
+use quorate_pipeline::node::Core;
+use quorate_realms::machine::CHECKPOINT_LEVEL;
+
+use super::{Oracles, is_whole, trailer_of};
+use crate::disk::VirtualDisk;
+
+/// The root that this file holds, unless the file is damaged, a snapshot, or a peer's image.
+pub fn root_in(image: &[u8]) -> Option<Root> {
+    let length = trailer_of(image)?.ok()??.length;
+    Root::decode(image).filter(|root| root.image_length() != length && is_whole(image))
+}
+
+impl Oracles {
+    pub fn look_at_checkpoints(&mut self, core: &Core, disk: &VirtualDisk) -> Result<(), String> {
+        let (replica, volume) = (core.order.replica(), core.order.volume());
+        let (me, counters) = (replica.me(), &volume.checkpoints);
+        if counters.written_bytes.read() > 0 && core.apply.machine().core().level() < CHECKPOINT_LEVEL {
+            return Err(format!("39: node {me} writes pages, which an older member could not read"));
+        }
+        if counters.unforeseen_commands.read() > 0 {
+            return Err(format!("41: node {me} applies a command whose leaves it has not requested"));
+        }
+        let Some(&newest) = replica.snapshots().last() else { return Ok(()) };
+        if std::mem::replace(&mut self.views.entry(me).or_default().checkpoint, newest.index) == newest.index
+        {
+            return Ok(());
+        }
+        // With two files for an index, one may be a damaged root that the other replaces.
+        let root_at =
+            |index| match [File::Snapshot(index), File::Twin(index)].map(|file| disk.platter().get(&file)) {
+                [Some(image), None] | [None, Some(image)] => root_in(image),
+                _ => None,
+            };
+        for root in replica.snapshots().iter().filter_map(|base| root_at(base.index)) {
+            let strips = disk.written.strips();
+            let is_lost = |place, check| {
+                strips.get(&locate(place, root.strip_bytes)).is_none_or(|bytes| hash64(bytes) != check)
+            };
+            if let Some(strip) = root.strips.iter().find(|strip| is_lost(strip.place, strip.check)) {
+                return Err(format!(
+                    "40: node {me} counts its checkpoint at {}, and place {} lacks its strip",
+                    root.index, strip.place
+                ));
+            }
+        }
+        let Some(root) = root_at(newest.index) else { return Ok(()) };
+        let loaded =
+            checkpoints::load(newest, &root, |file, offset, into| disk.written.read(file, offset, into));
+        let mut machine = loaded.map_err(|why| format!("39: node {me}: {why}"))?;
+        self.digest(me, newest.index, machine.digest())
+    }
+}

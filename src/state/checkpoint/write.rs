@@ -1,0 +1,303 @@
+//! Writes a checkpoint in slices of work, while commands continue.
+//!
+//! It first plans: it collects the changed leaves, retires their old copies, and lets the cleaner add leaves from sparse strips.
+//! It then appends the leaves, the new blocks of the trails and a run of the index to the stream. The ledger changes only when
+//! the caller reports success, so a checkpoint can be abandoned at any point.
+
+mod plan;
+
+use std::collections::VecDeque;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quorate_base::planted::{self, Bug};
+use quorate_base::sum::hash64;
+use quorate_base::{Block, BlockMut};
+
+use super::index::{Entry, Packer};
+use super::ledger::{Ledger, Tour, Usage};
+use super::manifest::{Manifest, Part, TrailBlock};
+use super::{Home, Note, PartId, Parts};
+use crate::table::Image;
+use crate::{Table, trail};
+
+/// Leaves that one slice of work writes at most, and their bytes.
+const LEAVES: usize = 256;
+const LEAF_BYTES: usize = 256 << 10;
+/// A piece of a run ends with the record that reaches this size.
+const PIECE: usize = 128 << 10;
+
+/// The result of a slice of work.
+#[derive(Debug)]
+pub enum Step {
+    More,
+    /// Planning is over. The strips that follow take about this many bytes.
+    Planned(u64),
+    /// The next strip, with its number.
+    Strip(u64, Block),
+    /// All strips were returned. The checkpoint consists of this manifest and these strips, both old and new.
+    Done {
+        manifest: Vec<u8>,
+        strips: Vec<u64>,
+    },
+    /// A command has replaced a table before its leaves were collected. The checkpoint must be abandoned.
+    Overtaken,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// At this position in the list of tables.
+    Collect(usize),
+    /// At this position in the ledger's stale keys.
+    Retire(usize, usize),
+    /// At this position in the list of tables, of which some are written completely.
+    Replace(usize),
+    Clean,
+    Leaves,
+    Blocks,
+    Index,
+    Done,
+}
+
+pub struct Writing {
+    phase: Phase,
+    tables: Vec<(PartId, Option<Note>)>,
+    /// The generation that this checkpoint has ended.
+    generation: u32,
+    manifest: Manifest,
+    usage: Usage,
+    tour: Option<Tour>,
+    /// How many more entries the cleaner may visit, and how many more bytes it may move.
+    quota: (usize, usize),
+    leaves: VecDeque<(PartId, Image)>,
+    leaf_bytes: usize,
+    blocks: VecDeque<(PartId, Arc<trail::Block>)>,
+    /// The changes of the index.
+    changes: Table,
+    /// The new run replaces all earlier ones.
+    is_whole: bool,
+    /// The last key that the current phase has visited.
+    after: Vec<u8>,
+    strip: BlockMut,
+    full: VecDeque<(u64, Block)>,
+    packer: Packer,
+    key: Vec<u8>,
+    scratch: Vec<u8>,
+}
+
+impl Writing {
+    /// Begins a checkpoint of the current state. No command may be in progress. The cleaner tries to keep the strips in use
+    /// within `room` bytes.
+    pub fn begin(ledger: &mut Ledger, parts: &mut impl Parts, room: u64) -> Writing {
+        assert!(!ledger.is_merging() && !parts.is_busy(), "a checkpoint begins too early");
+        let (tables, generation) = (parts.tables(), ledger.generation);
+        ledger.generation += 1;
+        let mut manifest = Manifest { parts: Vec::new(), ..ledger.manifest.clone() };
+        for &(id, note) in &tables {
+            let table = parts.table(id);
+            if table.generation() != generation {
+                ledger.saved.remove(&id);
+            }
+            let saved = ledger.saved.get(&id).copied().unwrap_or(0);
+            ledger.stale.push((id, table.begin_generation(ledger.generation, Some(saved))));
+            let (count, bytes, digest) = (table.len(), table.bytes(), table.digest());
+            manifest.parts.push(Part { id, has_notes: note.is_some(), count, bytes, digest });
+        }
+        let mut blocks = VecDeque::new();
+        for (id, trail) in parts.trails() {
+            let trail = trail.freeze();
+            let (count, bytes, digest) = (trail.len(), trail.bytes(), trail.digest());
+            manifest.parts.push(Part { id, has_notes: false, count, bytes, digest });
+            blocks.extend(trail.map(|block| (id, block)));
+        }
+        manifest.parts.sort_by_key(|part| part.id);
+        let tour = ledger.tour.clone().filter(|_| ledger.damaged.is_empty());
+        Writing {
+            phase: Phase::Collect(0),
+            tables,
+            generation,
+            manifest,
+            usage: ledger.usage.clone(),
+            tour: tour.or_else(|| ledger.plan_tour(room)),
+            quota: (0, 0),
+            leaves: VecDeque::new(),
+            leaf_bytes: 0,
+            blocks,
+            changes: Table::new(),
+            is_whole: false,
+            after: Vec::new(),
+            strip: BlockMut::with_capacity(0),
+            full: VecDeque::new(),
+            packer: Packer::default(),
+            key: Vec::new(),
+            scratch: Vec::new(),
+        }
+    }
+
+    /// Does a slice of work. Must not be called again after `Done` or `Overtaken`.
+    pub fn step(&mut self, ledger: &Ledger, parts: &mut impl Parts) -> Step {
+        if self.full.is_empty() {
+            match self.phase {
+                Phase::Collect(at) => return self.collect(at, ledger, parts),
+                Phase::Retire(list, at) => self.retire_stale(list, at, ledger),
+                Phase::Replace(at) => self.retire_replaced(at, ledger),
+                Phase::Clean => return self.clean(ledger, parts),
+                Phase::Leaves => self.write_leaves(ledger),
+                Phase::Blocks => self.write_block(),
+                Phase::Index => self.write_piece(ledger),
+                Phase::Done => {
+                    self.usage.strips.retain(|(_, used)| *used > 0);
+                    let strips = self.usage.strips.iter().map(|strip| strip.0).collect();
+                    return Step::Done { manifest: self.manifest.encode(), strips };
+                }
+            }
+        }
+        self.full.pop_front().map_or(Step::More, |(number, block)| Step::Strip(number, block))
+    }
+
+    /// The checkpoint is durable. The next one builds on it.
+    pub fn commit(self, ledger: &mut Ledger) {
+        assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
+        ledger.saved = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
+        ledger.stale.clear();
+        ledger.unmerged = Some((self.changes, Vec::new()));
+        let is_used = |number: &u64| self.usage.strips.binary_search_by_key(number, |strip| strip.0).is_ok();
+        ledger.damaged.retain(is_used);
+        (ledger.manifest, ledger.usage, ledger.tour) = (self.manifest, self.usage, self.tour);
+    }
+
+    /// The checkpoint has failed. The next one writes its leaves, too.
+    pub fn abandon(self, ledger: &mut Ledger) {
+        if planted::is(Bug::FreeWhenAbandoned) {
+            let is_freed = |number| self.usage.strips.contains(&(number, 0));
+            ledger.usage.strips.retain(|strip| !is_freed(strip.0));
+        }
+    }
+
+    fn write_leaves(&mut self, ledger: &Ledger) {
+        let (mut count, mut bytes) = (0, 0);
+        while count < LEAVES && bytes < LEAF_BYTES {
+            let Some((id, image)) = self.leaves.pop_front() else {
+                self.phase = Phase::Blocks;
+                return;
+            };
+            (count, bytes) = (count + 1, bytes + image.size());
+            self.scratch.clear();
+            image.write(&mut self.scratch);
+            let home = self.append();
+            self.packer.clear();
+            if let Some(note) = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1) {
+                for (key, value) in image.records() {
+                    if let Some(length) = note(key, value) {
+                        key.copy_to(&mut self.key);
+                        self.packer.push(&self.key, &value[..length]);
+                    }
+                }
+            }
+            self.key.clear();
+            self.key.extend_from_slice(&id);
+            image.first_key().append_to(&mut self.key);
+            let mut entry = Entry { home, records: image.count() as u32, notes: &self.packer.bytes };
+            let old = || ledger.index.get(&self.key).and_then(Entry::open);
+            if planted::is(Bug::KeepOldNotes) {
+                entry.notes = old().map_or(entry.notes, |old| old.notes);
+            }
+            if planted::is(Bug::KeepOldCount) {
+                entry.records = old().map_or(entry.records, |old| old.records);
+            }
+            self.scratch.clear();
+            entry.write(&mut self.scratch);
+            self.changes.put(&self.key, &self.scratch);
+        }
+    }
+
+    fn write_block(&mut self) {
+        let Some((id, block)) = self.blocks.pop_front() else {
+            self.manifest.blocks.sort_by_key(|block| (block.id, block.first));
+            self.manifest.runs.push(Vec::new());
+            self.after.clear();
+            self.phase = Phase::Index;
+            return;
+        };
+        self.scratch.clear();
+        self.scratch.extend_from_slice(block.ends.as_flattened());
+        self.scratch.extend_from_slice(&block.bytes);
+        let home = self.append();
+        self.manifest.blocks.push(TrailBlock {
+            id,
+            first: block.first,
+            entries: block.ends.len() as u64,
+            home,
+        });
+    }
+
+    /// Writes the next piece of the run: the changes alone, or merged with the index.
+    fn write_piece(&mut self, ledger: &Ledger) {
+        let from = Bound::Excluded(&self.after[..]);
+        let mut new = self.changes.ascend(from).peekable();
+        let mut old = self.is_whole.then(|| ledger.index.ascend(from)).into_iter().flatten().peekable();
+        self.packer.clear();
+        while self.packer.bytes.len() < PIECE {
+            if let Some((key, _)) = old.peek() {
+                key.copy_to(&mut self.key);
+            }
+            let change = new.next_if(|(key, _)| old.peek().is_none() || key.order(&self.key).is_le());
+            let value = match change {
+                Some((key, value)) => {
+                    old.next_if(|_| key == self.key[..]);
+                    key.copy_to(&mut self.key);
+                    value
+                }
+                None => match old.next() {
+                    Some((_, value)) => value,
+                    None => break,
+                },
+            };
+            if !value.is_empty() || !self.is_whole {
+                self.packer.push(&self.key, value);
+            }
+        }
+        if self.packer.bytes.is_empty() {
+            self.manifest.runs.retain(|run| !run.is_empty());
+            if !self.strip.is_empty() {
+                self.strip.grow(self.usage.strip_bytes as usize - self.strip.len());
+                self.close_strip();
+            }
+            self.phase = Phase::Done;
+            return;
+        }
+        self.after.clone_from(&self.packer.key);
+        std::mem::swap(&mut self.scratch, &mut self.packer.bytes);
+        let home = self.append();
+        self.manifest.runs.last_mut().expect("the run was begun").push(home);
+    }
+
+    /// Appends `scratch` to the stream.
+    fn append(&mut self) -> Home {
+        let (bytes, size) = (std::mem::take(&mut self.scratch), self.usage.strip_bytes as usize);
+        let at = self.manifest.next_strip * size as u64 + self.strip.len() as u64;
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            if self.strip.is_empty() {
+                self.strip = BlockMut::with_capacity(size);
+                self.usage.strips.push((self.manifest.next_strip, 0));
+            }
+            let (part, more) = rest.split_at(rest.len().min(size - self.strip.len()));
+            self.strip.extend(part);
+            self.usage.strips.last_mut().expect("added above").1 += part.len() as u64;
+            rest = more;
+            if self.strip.len() == size {
+                self.close_strip();
+            }
+        }
+        let home = Home { at, len: bytes.len() as u32, check: hash64(&bytes) };
+        self.scratch = bytes;
+        home
+    }
+
+    fn close_strip(&mut self) {
+        let strip = std::mem::replace(&mut self.strip, BlockMut::with_capacity(0));
+        self.full.push_back((self.manifest.next_strip, strip.freeze()));
+        self.manifest.next_strip += 1;
+    }
+}

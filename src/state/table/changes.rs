@@ -1,0 +1,247 @@
+//! Tracks which leaves have changed, so that a checkpoint writes only those.
+//!
+//! Each checkpoint ends a *generation*, and each leaf knows the generation of its last change. A checkpoint does not freeze the
+//! table, because every later write would then copy an inner node. It collects the changed leaves in key order while writes
+//! continue. A write to a leaf that is not collected yet hands over the old page first.
+
+use std::sync::Arc;
+
+use quorate_base::planted::{self, Bug};
+
+use super::Table;
+use super::image::Image;
+use super::inner::{Children, Node};
+use super::leaf::{Leaf, Wants};
+use super::page::{Page, View};
+
+/// The generation of a new table, and of leaves that were loaded.
+pub(crate) const FIRST: u32 = 1;
+
+pub(super) struct Changes {
+    generation: u32,
+    /// The first key that each leaf had before its first change in this generation. The index finds the old copy by that key.
+    stale: Keys,
+    /// An estimate of the leaves that have changed in this generation.
+    changed: Changed,
+    collecting: Option<Collecting>,
+    /// Pages that writes have handed over to the collector.
+    handed: Vec<Image>,
+    /// In a view: the lengths of the original's `stale` and `handed` when the view was taken.
+    taken_at: (usize, usize),
+}
+
+/// An amount of changed leaves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    pub leaves: u64,
+    pub bytes: u64,
+}
+
+struct Collecting {
+    /// Leaves of this generation or an earlier one are on disk already.
+    saved: u32,
+    /// Leaves whose first key is less than this were collected.
+    from: Vec<u8>,
+}
+
+/// Keys in one buffer.
+#[derive(Default)]
+pub(crate) struct Keys {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl Keys {
+    pub fn get(&self, at: usize) -> Option<&[u8]> {
+        let end = *self.ends.get(at)?;
+        Some(&self.bytes[at.checked_sub(1).map_or(0, |before| self.ends[before])..end])
+    }
+
+    fn truncate(&mut self, count: usize) {
+        self.ends.truncate(count);
+        self.bytes.truncate(self.ends.last().copied().unwrap_or(0));
+    }
+}
+
+impl Default for Changes {
+    fn default() -> Changes {
+        Changes {
+            generation: FIRST,
+            stale: Keys::default(),
+            changed: Changed::default(),
+            collecting: None,
+            handed: Vec::new(),
+            taken_at: (0, 0),
+        }
+    }
+}
+
+impl Changes {
+    pub fn for_view(&self) -> Changes {
+        Changes { taken_at: (self.stale.ends.len(), self.handed.len()), ..Changes::default() }
+    }
+
+    /// Returns the leaf's page for a change. After the first change in a generation, this costs one comparison.
+    #[inline]
+    pub fn touch<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut Page {
+        if leaf.generation != self.generation {
+            self.touch_first(leaf);
+        }
+        leaf.settle()
+    }
+
+    #[cold]
+    fn touch_first(&mut self, leaf: &mut Leaf) {
+        let view = View(leaf);
+        self.count(view.0);
+        if view.count() > 0 {
+            view.key(0).append_to(&mut self.stale.bytes);
+            self.stale.ends.push(self.stale.bytes.len());
+            if self.is_owed(leaf) && !planted::is(Bug::CollectLaterChange) {
+                self.handed.push(Image(leaf.page().clone()));
+            }
+        }
+        leaf.generation = self.generation;
+    }
+
+    /// Makes a leaf of a page that a split has created.
+    pub fn adopt(&mut self, page: Page) -> Leaf {
+        self.count(&page);
+        Leaf::new(page, if planted::is(Bug::ForgetSplit) { FIRST } else { self.generation })
+    }
+
+    fn count(&mut self, page: &[u8]) {
+        self.changed.leaves += 1;
+        self.changed.bytes += page.len() as u64;
+    }
+
+    /// Whether the checkpoint in progress has yet to collect this leaf.
+    fn is_owed(&self, leaf: &Leaf) -> bool {
+        let Some(Collecting { saved, from }) = &self.collecting else { return false };
+        let is_later = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
+        leaf.generation > *saved && !is_later && leaf.records() > 0 && View(leaf).key(0).order(from).is_ge()
+    }
+}
+
+impl Table {
+    /// The leaves that have changed since the last checkpoint began. Before the first one, that is the whole table.
+    pub fn changed(&self) -> Changed {
+        match self.tray.changes.generation {
+            FIRST => Changed { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
+            _ => self.tray.changes.changed,
+        }
+    }
+
+    /// Returns to a view of this table that the current command has taken. Unlike an assignment, this keeps track of the
+    /// changed leaves.
+    pub fn roll_back(&mut self, view: &Table) {
+        (self.root, self.count) = (view.root.clone(), view.count);
+        (self.bytes, self.digest) = (view.bytes, view.digest);
+        let (stale, handed) = view.tray.changes.taken_at;
+        self.tray.changes.stale.truncate(stale);
+        self.tray.changes.handed.truncate(handed);
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        self.tray.changes.generation
+    }
+
+    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved`, also begins to collect the leaves
+    /// that have changed after that generation.
+    pub(crate) fn begin_generation(&mut self, next: u32, saved: Option<u32>) -> Keys {
+        let collecting = saved.map(|saved| Collecting { saved, from: Vec::new() });
+        let fresh = Changes { generation: next, collecting, ..Changes::default() };
+        std::mem::replace(&mut self.tray.changes, fresh).stale
+    }
+
+    /// Collects the changed leaves below one inner node. Returns true when all are collected. No command may be in progress.
+    pub(crate) fn collect(&mut self, mut each: impl FnMut(Image)) -> bool {
+        let changes = &self.tray.changes;
+        let Some(collecting) = &changes.collecting else { return true };
+        let next = self.leaves_from(&collecting.from, |leaf, _| {
+            if changes.is_owed(leaf) {
+                each(Image(leaf.page().clone()));
+            }
+            true
+        });
+        let collecting = next.map(|from| Collecting { saved: collecting.saved, from: from.to_vec() });
+        self.tray.changes.handed.drain(..).for_each(each);
+        self.tray.changes.collecting = collecting;
+        self.tray.changes.collecting.is_none()
+    }
+
+    /// The leaf that holds `key`, if it is in memory and has not changed after generation `saved`.
+    pub(crate) fn unchanged(&self, key: &[u8], saved: u32) -> Option<Image> {
+        let mut found = None;
+        self.leaves_from(key, |leaf, _| {
+            let is_unchanged = leaf.generation <= saved || planted::is(Bug::MoveChangedLeaf);
+            found = leaf.here().filter(|page| is_unchanged && View(page).count() > 0).cloned();
+            false
+        });
+        found.map(Image)
+    }
+
+    /// Names the leaf of `key`, if it is away.
+    pub fn want(&self, key: &[u8], wants: &mut Wants) {
+        self.want_range(key, Some(key), 0, wants);
+    }
+
+    /// Names the away leaves that a scan from `from` visits until it has passed `end`, or has seen `records` records.
+    pub fn want_range(&self, from: &[u8], end: Option<&[u8]>, records: usize, wants: &mut Wants) {
+        let (mut from, mut seen) = (Some(from), None);
+        while let Some(key) = from {
+            from = self.leaves_from(key, |leaf, upper| {
+                leaf.want(wants);
+                // The scan may begin behind all records of the first leaf.
+                let count = seen.map_or(0, |seen| seen + leaf.records());
+                seen = Some(count);
+                count < records && upper.zip(end).is_none_or(|(upper, end)| upper <= end)
+            });
+        }
+    }
+
+    /// Visits the leaves of one inner node, from the one that holds `key` on. `each` also gets the leaf's upper bound. Returns
+    /// the lower bound of the next node; `None` at the end of the table, or if `each` has returned false.
+    fn leaves_from(&self, key: &[u8], mut each: impl FnMut(&Leaf, Option<&[u8]>) -> bool) -> Option<&[u8]> {
+        let mut node = match &self.root {
+            Node::Leaf(leaf) => {
+                each(leaf, None);
+                return None;
+            }
+            Node::Inner(inner) => inner,
+        };
+        let mut upper = None;
+        loop {
+            let at = node.find(key);
+            match &node.children {
+                Children::Leaves(leaves) => {
+                    let is_through = (at..leaves.len()).all(|at| each(&leaves[at], node.upper(at).or(upper)));
+                    return upper.filter(|_| is_through);
+                }
+                Children::Inners(inners) => (upper, node) = (node.upper(at).or(upper), &inners[at]),
+            }
+        }
+    }
+
+    /// Once all leaves have arrived: makes the inner node above `key` hold their pages directly. Returns the next node's key.
+    pub(crate) fn settle_from(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        let next = self.leaves_from(key, |_, _| true).map(<[u8]>::to_vec);
+        let mut node = match &mut self.root {
+            Node::Leaf(leaf) => {
+                leaf.settle();
+                return None;
+            }
+            Node::Inner(inner) => Arc::make_mut(inner),
+        };
+        loop {
+            let at = node.find(key);
+            match &mut node.children {
+                Children::Leaves(leaves) => {
+                    leaves.iter_mut().for_each(|leaf| _ = leaf.settle());
+                    return next;
+                }
+                Children::Inners(inners) => node = Arc::make_mut(&mut inners[at]),
+            }
+        }
+    }
+}
