@@ -7,6 +7,7 @@ mod echo;
 mod fuzz;
 mod hollow;
 mod journal;
+mod pages;
 mod table;
 mod tell;
 
@@ -25,6 +26,8 @@ enum Command {
     Table(table::Args),
     /// Measure synced direct writes: ways to sync, two sizes, one to eight in flight.
     Append(append::Args),
+    /// Measure a synced log beside writes and reads of pages, and the plain limits of the disk.
+    Pages(pages::Args),
     /// Send every frame back, on the server's own loop with nothing behind it: the lower bound for every door.
     Echo(echo::Args),
     /// Send a few bytes on each of thousands of connections, without a server: the lower bound for fan-out.
@@ -47,6 +50,7 @@ fn main() {
     let result = match Args::parse().command {
         Command::Table(args) => table::run(args),
         Command::Append(args) => append::run(args),
+        Command::Pages(args) => pages::run(args),
         Command::Echo(args) => echo::run(args),
         Command::Tell(args) => tell::run(args),
         Command::Apply(args) => apply::run(args),
