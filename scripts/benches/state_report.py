@@ -33,6 +33,7 @@ MARKS = {
     "c": "the client was late or had no CPU to spare, so the figure includes its delays",
     "e": "some writes failed",
     "p": "the load ended early",
+    "n": "other processes took more than a fifth of a core",
 }
 
 
@@ -51,8 +52,9 @@ def number(value, unit=1):
 
 
 def marks(load):
-    found = zip(MARKS, (load.get(field) for field in ("behind", "invalid", "errors", "partial")))
-    return "".join(mark for mark, there in found if there)
+    found = [load.get(field) for field in ("behind", "invalid", "errors", "partial")]
+    found.append(load.get("others_cores", 0) > 0.2)
+    return "".join(mark for mark, there in zip(MARKS, found) if there)
 
 
 def marked(load, field, unit=1):
