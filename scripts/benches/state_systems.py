@@ -11,6 +11,7 @@ import socket
 import struct
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VALUE_BYTES = 1000
@@ -36,6 +37,24 @@ def ask(address, path, body=None, timeout=PATIENCE_SECS):
         raise OSError(error) from error
     finally:
         link.close()
+
+
+def key_name(nth):
+    """Returns the name that loadgen gives to this key."""
+    return f"loadgen/k{nth:08}"
+
+
+def fill_etcd(address, keys):
+    """Creates all keys in transactions of the greatest length. etcd takes these faster than single writes."""
+    value = base64.b64encode(os.urandom(VALUE_BYTES)).decode()
+
+    def create(first):
+        names = (key_name(nth).encode() for nth in range(first, min(first + 128, keys)))
+        puts = [{"request_put": {"key": base64.b64encode(name).decode(), "value": value}} for name in names]
+        ask(address, "/v3/kv/txn", {"success": puts})
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(create, range(0, keys, 128)))
 
 
 def probe_etcd(address, key):
@@ -195,7 +214,7 @@ class Cluster:
         node.start(self.log)
         while True:
             try:
-                probe(node.entry[door], f"loadgen/k{random.randrange(self.keys):08}")
+                probe(node.entry[door], key_name(random.randrange(self.keys)))
                 return time.monotonic() - began
             except OSError as error:
                 if node.has_ended(0.02) or time.monotonic() - began > PATIENCE_SECS:
