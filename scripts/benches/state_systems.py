@@ -11,7 +11,6 @@ import socket
 import struct
 import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VALUE_BYTES = 1000
@@ -42,19 +41,6 @@ def ask(address, path, body=None, timeout=PATIENCE_SECS):
 def key_name(nth):
     """Returns the name that loadgen gives to this key."""
     return f"loadgen/k{nth:08}"
-
-
-def fill_etcd(address, keys):
-    """Creates all keys in transactions of the greatest length. etcd takes these faster than single writes."""
-    value = base64.b64encode(os.urandom(VALUE_BYTES)).decode()
-
-    def create(first):
-        names = (key_name(nth).encode() for nth in range(first, min(first + 128, keys)))
-        puts = [{"request_put": {"key": base64.b64encode(name).decode(), "value": value}} for name in names]
-        ask(address, "/v3/kv/txn", {"success": puts})
-
-    with ThreadPoolExecutor(8) as pool:
-        list(pool.map(create, range(0, keys, 128)))
 
 
 def probe_etcd(address, key):
