@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Made;
 use super::folder::Folder;
@@ -16,10 +16,12 @@ pub fn make(dir: &Path) -> Result<Made, String> {
     let list = fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let mut paths: Vec<_> = list.flatten().map(|entry| entry.path()).collect();
     paths.sort();
-    for path in paths.into_iter().filter(|path| path.join("series.json").exists()) {
+    let (series, rest): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| path.join("series.json").exists());
+    for path in series {
         folders.push(Folder::read(&path)?);
     }
-    let mut files = vec![(dir.join("README.md"), overview(&folders))];
+    let mut files = vec![(dir.join("README.md"), overview(&folders) + &others(&rest))];
     let above = fs::canonicalize(dir)
         .ok()
         .and_then(|dir| Some(dir.parent()?.join("README.md")))
@@ -60,6 +62,18 @@ fn overview(folders: &[Folder]) -> String {
         }
     }
     text
+}
+
+/// Lists the folders whose scripts make their own pages. Each appears with the title of its page.
+fn others(paths: &[PathBuf]) -> String {
+    let line = |path: &PathBuf| {
+        let page = fs::read_to_string(path.join("README.md")).ok()?;
+        let title = page.lines().next()?.strip_prefix("# ")?;
+        let name = path.file_name()?.to_string_lossy();
+        Some(format!("- [{name}]({name}/README.md): {title}\n"))
+    };
+    let lines: String = paths.iter().filter_map(line).collect();
+    if lines.is_empty() { lines } else { format!("\n## Other measurements\n\n{lines}") }
 }
 
 /// A summary table of the headline figures of all folders. If a figure was measured more than once, the newest counts.
