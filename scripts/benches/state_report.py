@@ -84,7 +84,10 @@ def figures(cell):
 
 def readme(cells):
     text = "# What the size of the state costs\n\n"
-    text += "![Throughput and longest pause over the size of the state](chart.svg)\n\n" + ABOUT
+    text += "![Throughput and longest pause over the size of the state](chart.svg)\n\n"
+    if doubtful := [f"{name(c)}, {c['size_gb']:g} GB" for c in cells if marks(c.get("full", {}))]:
+        text += f"These points of the chart have a mark in the tables: {'; '.join(doubtful)}.\n\n"
+    text += ABOUT
     head = ["system", "full load, writes/s", "longest pause, ms", "fixed rate, writes/s", "its p99.9, ms"]
     head += ["ready after a kill, s", "stop, s", "ready after a stop, s", "memory, GB", "disk, GB"]
     for size, keys in sorted({(cell["size_gb"], cell["keys"]) for cell in cells}):
