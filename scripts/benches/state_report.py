@@ -4,6 +4,8 @@ import json
 import math
 from html import escape
 
+import state_latency
+
 NAMES = {"quorate-1": "1 node", "quorate-3": "3 nodes", "etcd": "etcd", "zookeeper": "ZooKeeper"}
 # These colours and the grey are readable on white and on black.
 COLOURS = {"quorate-1": "#2f81f7", "quorate-3": "#2da44e", "etcd": "#d9730d", "zookeeper": "#b660cd"}
@@ -98,6 +100,14 @@ def readme(cells):
     notes += [f"- {name(c)}, {c['size_gb']:g} GB, did not finish: {c['failed']}\n" for c in cells if "failed" in c]
     text += "\n" + "".join(notes) if notes else ""
 
+    def beside(cell):
+        (busy, slow), (calm, fast) = cell["beside"]
+        return [name(cell), f"{cell['size_gb']:g}", str(busy), number(slow), str(calm), number(fast)]
+
+    if rows := [beside(cell) for cell in cells if "beside" in cell]:
+        text += "\n## Latency beside checkpoints\n\nThe seconds at the fixed rate, split by whether any node wrote a checkpoint.\n\n"
+        text += table(["system", "GB", "seconds with", "their p99.9, ms", "seconds without", "their p99.9, ms"], rows)
+
     def run(cell):
         settings = ", ".join(f"`{key}={value}`" for key, value in cell.get("settings", {}).items())
         times = [number(cell.get("fill_s")), number(cell["took_s"])]
@@ -171,8 +181,15 @@ def chart(cells):
     return "\n".join([head, *parts, *legend, "</svg>\n"])
 
 
+def read(path):
+    cell = json.loads(path.read_text())
+    if cell["system"].startswith("quorate") and not cell["label"] and "rate" in cell:
+        cell["beside"] = state_latency.split(path, cell)
+    return cell
+
+
 def write(out):
-    cells = [json.loads(path.read_text()) for path in out.glob("*.cell.json")]
+    cells = [read(path) for path in out.glob("*.cell.json")]
     if not cells:
         raise SystemExit(f"state: {out} has no cells; check --out")
     cells.sort(key=lambda cell: (list(NAMES).index(cell["system"]), cell["label"], cell["size_gb"]))

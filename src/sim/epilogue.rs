@@ -155,7 +155,13 @@ impl World {
         let Some((voice, since)) = self.epilogue.back else { return };
         let leader = self.leader();
         let replica = leader.and_then(|id| self.machines[usize::from(id.0) - 1].process.as_ref());
-        if replica.is_some_and(|process| process.core.order.replica().refuses(voice)) {
+        // If the leader has seen a higher boot count, its peer stage rejects the node before the replica hears of it.
+        let boot = self.machines[usize::from(voice.id.0) - 1].replica().map(|replica| replica.boot());
+        let is_older = |latest| boot.is_some_and(|boot| boot < latest);
+        if replica.is_some_and(|process| {
+            process.core.order.replica().refuses(voice)
+                || process.core.peers.latest_boot(voice).is_some_and(is_older)
+        }) {
             let node = voice.id;
             self.say(|| format!("node {node} is refused, and gets a new disk"));
             self.epilogue.back = None;

@@ -50,10 +50,13 @@ impl Apply {
         }
         self.begin_checkpoint();
         let has_work = |apply: &Apply| apply.checkpointer.has_work() && !apply.is_replaying();
-        if has_work(self)
-            && let Some(news) = self.checkpointer.step(self.now, &mut self.machine)
-        {
-            self.notify_order(news);
+        for _ in 0..self.checkpointer.slices() {
+            if has_work(self)
+                && let Some(news) = self.checkpointer.step(self.now, &mut self.machine)
+            {
+                self.notify_order(news);
+                break;
+            }
         }
         let has_more = self.restore_some() | self.fill_some() | has_work(self);
         if has_more { self.now } else { self.checkpoint_begins_at() }

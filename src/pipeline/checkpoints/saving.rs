@@ -20,6 +20,8 @@ const LARGE_RECORD: u64 = 700;
 const SPARE_RATE: u64 = 16 << 20;
 /// How often the changes are weighed while the log grows by one allowance.
 const LOOKS: u64 = 64;
+/// The most slices of work in one turn.
+const SLICES_MAX: u64 = 6;
 
 pub struct Checkpointer {
     limits: CheckpointLimits,
@@ -44,6 +46,8 @@ struct Running {
     base: Base,
     writing: Writing,
     is_frequent: bool,
+    /// The store knows its size, and keeps the log in step with it.
+    is_planned: bool,
     in_flight: usize,
     stage: Stage,
 }
@@ -156,7 +160,8 @@ impl Checkpointer {
         machine.settle();
         let writing = Writing::begin(&mut self.ledger, machine, room);
         let is_frequent = std::mem::take(&mut self.is_frequent);
-        self.running = Some(Running { base, writing, is_frequent, in_flight: 0, stage: Stage::Writing });
+        let stage = Stage::Writing;
+        self.running = Some(Running { base, writing, is_frequent, is_planned: false, in_flight: 0, stage });
         (self.is_wanted, self.since, self.log_bytes, self.weighed_at) = (false, now, 0, 0);
         self.weigh(machine);
     }
@@ -168,6 +173,14 @@ impl Checkpointer {
             Stage::Written { .. } => running.in_flight == 0,
             Stage::Sealing(_) => false,
         })
+    }
+
+    /// How many slices a turn should do. While the log grows faster than a checkpoint proceeds, the checkpoint gets more of the
+    /// core. Otherwise each one would take longer than the one before.
+    pub fn slices(&self) -> u64 {
+        let is_paced = self.running.as_ref().is_some_and(|running| running.is_planned);
+        let behind = self.log_bytes / (self.limits.allowance / 8).max(1);
+        if is_paced { 2 } else { (1 + behind / 2).min(SLICES_MAX) }
     }
 
     /// Does a slice of work. Returns a message for the order stage, if there is one.
@@ -183,11 +196,12 @@ impl Checkpointer {
                 Stage::Sealing(Root::image_length_of(self.strip_bytes, strips.len(), manifest.len()));
             return Some(ApplyOut::Store(StoreIn::CheckpointRoot { base, strips, manifest }));
         }
-        match running.writing.step(&self.ledger, machine) {
+        match running.writing.step(&mut self.ledger, machine) {
             Step::More => None,
             Step::Planned(whole) => {
+                running.is_planned = true;
                 // After a long interval, the allowance shrinks from one checkpoint to the next instead of all at once.
-                let allowance = running.is_frequent.then_some(self.limits.allowance.max(whole / 4));
+                let allowance = running.is_frequent.then_some(self.limits.allowance.max(whole / 5));
                 self.counters().running_bytes.set(whole);
                 Some(ApplyOut::Store(StoreIn::CheckpointBegin { index, whole, allowance }))
             }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
-use quorate_base::{ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
+use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
 use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
 
 use super::link::{Link, LinkState};
@@ -123,6 +123,11 @@ impl Peers {
             self.links.entry(hello.from.id).or_insert_with(guest);
         }
         Ok(())
+    }
+
+    /// The boot count that this member had in its newest call. A call with a lower count is rejected.
+    pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
+        self.latest_calls.iter().find(|(sender, _)| *sender == member).map(|(_, (boot, _))| *boot)
     }
 
     /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer

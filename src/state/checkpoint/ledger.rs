@@ -10,7 +10,7 @@ use crate::Table;
 use crate::table::{Builder, FIRST, Keys};
 
 /// Entries that one slice of work moves into the index.
-const MERGES: usize = 1000;
+const MERGES: usize = 128;
 
 pub struct Ledger {
     pub(super) manifest: Manifest,
@@ -121,7 +121,7 @@ impl Ledger {
     pub fn merge(&mut self) {
         if let Some(mut unloaded) = self.unloaded.take() {
             let (merge, index) = &mut *unloaded;
-            let merged = merge.run(4 * MERGES, |key, value| index.push(key, value).map_err(|_| MALFORMED));
+            let merged = merge.run(16 * MERGES, |key, value| index.push(key, value).map_err(|_| MALFORMED));
             match merged.expect("the opening has checked these runs") {
                 true => self.index = unloaded.1.finish(),
                 false => self.unloaded = Some(unloaded),

@@ -109,7 +109,7 @@ impl Node {
         }
         let mut writing = Writing::begin(&mut self.ledger, &mut self.state, u64::MAX);
         while between(self) {
-            match writing.step(&self.ledger, &mut self.state) {
+            match writing.step(&mut self.ledger, &mut self.state) {
                 Step::More | Step::Planned(_) => {}
                 Step::Strip(number, block) => {
                     self.written += STRIP;

@@ -22,10 +22,10 @@ use crate::table::Image;
 use crate::{Table, trail};
 
 /// Leaves that one slice of work writes at most, and their bytes.
-const LEAVES: usize = 256;
-const LEAF_BYTES: usize = 256 << 10;
+const LEAVES: usize = 96;
+const LEAF_BYTES: usize = 128 << 10;
 /// A piece of a run ends with the record that reaches this size.
-const PIECE: usize = 128 << 10;
+const PIECE: usize = 64 << 10;
 
 /// The result of a slice of work.
 #[derive(Debug)]
@@ -135,7 +135,7 @@ impl Writing {
     }
 
     /// Does a slice of work. Must not be called again after `Done` or `Overtaken`.
-    pub fn step(&mut self, ledger: &Ledger, parts: &mut impl Parts) -> Step {
+    pub fn step(&mut self, ledger: &mut Ledger, parts: &mut impl Parts) -> Step {
         if self.full.is_empty() {
             match self.phase {
                 Phase::Collect(at) => return self.collect(at, ledger, parts),

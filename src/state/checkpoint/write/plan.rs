@@ -6,14 +6,15 @@ use super::{Phase, Step, Writing};
 use crate::checkpoint::index::Entry;
 use crate::checkpoint::ledger::Tour;
 use crate::checkpoint::{Home, Ledger, PartId, Parts};
-use crate::table::Image;
+use crate::table::{Image, KEYS_AHEAD};
 
 /// The work of one slice: inner nodes whose leaves are collected, entries that are retired, entries that the cleaner visits.
-const NODES: usize = 128;
-const RETIRES: usize = 400;
-const VISITS: usize = 4000;
+/// Each takes about a quarter of a millisecond when the table is far larger than the CPU's caches.
+const NODES: usize = 64;
+const RETIRES: usize = 128;
+const VISITS: usize = 1500;
 /// Moving a leaf takes as long as visiting this many entries.
-const VISITS_PER_MOVE: usize = 16;
+const VISITS_PER_MOVE: usize = 24;
 
 /// For each changed leaf, the cleaner visits so many entries. So a tour ends before a twelfth of the leaves have changed.
 const VISITS_PER_CHANGE: usize = 12;
@@ -61,22 +62,28 @@ impl Writing {
         }
     }
 
-    pub(super) fn retire_stale(&mut self, mut list: usize, mut at: usize, ledger: &Ledger) {
-        for _ in 0..RETIRES {
+    pub(super) fn retire_stale(&mut self, mut list: usize, mut at: usize, ledger: &mut Ledger) {
+        let mut group: [Vec<u8>; KEYS_AHEAD] = Default::default();
+        for _ in 0..RETIRES / KEYS_AHEAD {
             let Some((id, keys)) = ledger.stale.get(list) else {
                 self.phase = Phase::Replace(0);
                 return;
             };
-            let Some(key) = keys.get(at) else {
-                (list, at) = (list + 1, 0);
-                continue;
-            };
-            at += 1;
-            self.key.clear();
-            self.key.extend_from_slice(id);
-            self.key.extend_from_slice(key);
-            if let Some(value) = ledger.index.get(&self.key) {
-                self.retire(value);
+            let mut count = 0;
+            for (whole, key) in group.iter_mut().zip((at..).map_while(|at| keys.get(at))) {
+                whole.clear();
+                whole.extend_from_slice(id);
+                whole.extend_from_slice(key);
+                count += 1;
+            }
+            (list, at) = if count < KEYS_AHEAD { (list + 1, 0) } else { (list, at + count) };
+            // The keys are in the order in which their leaves changed, so each lookup would miss the caches.
+            ledger.index.foresee(&group[..count]);
+            for key in &group[..count] {
+                if let Some(value) = ledger.index.get(key) {
+                    self.key.clone_from(key);
+                    self.retire(value);
+                }
             }
         }
         self.phase = Phase::Retire(list, at);
