@@ -101,6 +101,7 @@ impl Drop for Server {
 fn a_lone_node_writes_what_has_changed_and_names_a_damaged_page() {
     let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
     let (data, saved) = (dir.path().join("node"), dir.path().join("saved"));
+    assert!(tool(&["format", "--data", data.to_str().unwrap()]).0);
     let (server, mut client) = Server::start(&data);
     write(&mut client, 0..KEYS, 0);
     save(server.admin, server.admin);

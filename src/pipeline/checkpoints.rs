@@ -12,8 +12,8 @@ mod saving;
 use std::sync::Arc;
 
 pub use filling::Filling;
-use quorate_base::Index;
 use quorate_base::ports::PageReader;
+use quorate_base::{Index, Nanos};
 use quorate_observe::counters;
 pub use restoring::{Progress, Restored, Restoring, load, load_image};
 pub use saving::Checkpointer;
@@ -31,11 +31,20 @@ pub struct CheckpointLimits {
     pub log_bytes: u64,
     /// The bytes of log that may be appended while it is written.
     pub allowance: u64,
+    /// For so long after a start, only the leaves that are needed are read. The simulator's states would otherwise be complete
+    /// before most commands come.
+    pub fill_delay: Nanos,
 }
 
 impl Default for CheckpointLimits {
     fn default() -> CheckpointLimits {
-        CheckpointLimits { large: 256 << 20, leaves: 50_000, log_bytes: 256 << 20, allowance: 64 << 20 }
+        CheckpointLimits {
+            large: 256 << 20,
+            leaves: 50_000,
+            log_bytes: 256 << 20,
+            allowance: 64 << 20,
+            fill_delay: Nanos(0),
+        }
     }
 }
 

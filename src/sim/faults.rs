@@ -2,7 +2,7 @@
 //!
 //! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm testing).
 
-use quorate_base::{NodeId, Rng};
+use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
 use quorate_pipeline::checkpoints::CheckpointLimits;
 use quorate_realms::machine::{CHECKPOINT_LEVEL, FEATURE};
@@ -186,6 +186,7 @@ impl Swarm {
                 leaves,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
                 allowance,
+                fill_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
             };
         }
         self

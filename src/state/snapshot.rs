@@ -258,6 +258,7 @@ pub struct Loader {
     complete: bool,
 }
 
+#[allow(clippy::large_enum_variant, reason = "there is one for each table that is being loaded")]
 enum Growing {
     Table(Builder),
     Trail(Trail),

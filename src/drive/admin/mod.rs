@@ -251,7 +251,7 @@ mod tests {
         let refused = get(at, &format!("POST /transfer?to=3 {close}"));
         assert!(refused.starts_with("HTTP/1.1 409 ") && refused.contains("not the leader"), "{refused}");
         let none = get(at, &format!("GET /snapshot {close}"));
-        assert!(none.starts_with("HTTP/1.1 409 ") && none.contains("no snapshot yet"), "{none}");
+        assert!(none.starts_with("HTTP/1.1 503 ") && none.contains("whole state in memory"), "{none}");
         // These members are on different hosts and do not authenticate each other: any host may have asked at the peer port.
         let mut told = |page: &str| {
             let asked = Asked { by: None, from: None, page: page.into() };

@@ -59,7 +59,8 @@ impl Apply {
             }
         }
         let has_more = self.restore_some() | self.fill_some() | has_work(self);
-        if has_more { self.now } else { self.checkpoint_begins_at() }
+        let fill_at = self.filling.as_ref().map(|filling| filling.strips_from).filter(|at| *at > self.now);
+        if has_more { self.now } else { self.checkpoint_begins_at().min(fill_at.unwrap_or(Nanos::MAX)) }
     }
 
     /// Starts reads of leaves, or finishes after the last one. Returns true if it has more to do at once.
@@ -86,7 +87,7 @@ impl Apply {
             filling.expect(&mut wants);
             self.looked_ahead = batch.index();
         }
-        while let Some(read) = filling.read(&mut self.tickets, is_replaying) {
+        while let Some(read) = filling.read(self.now, &mut self.tickets, is_replaying) {
             self.told = true;
             self.lanes.order.0.post(ApplyOut::Store(read));
         }

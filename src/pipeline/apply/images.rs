@@ -227,7 +227,7 @@ impl Apply {
         if !is_own {
             self.notify_order(ApplyOut::Store(StoreIn::PagesForget));
         }
-        self.fill(missing.map(|missing| Filling::new(missing, 4 * self.setup.limits.leaves)));
+        self.fill(missing.map(|missing| Filling::new(self.now, missing, self.setup.limits)));
         self.announce_level();
         self.ticks = self.ticks.max(base.ticks);
         self.machine.lead(self.ticks);

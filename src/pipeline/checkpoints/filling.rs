@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use quorate_base::Block;
+use quorate_base::{Block, Nanos};
 use quorate_journal::parcel::StoreIn;
 use quorate_state::Wants;
 use quorate_state::checkpoint::{Damaged, Group, Missing, Parts};
 use quorate_state::table::Away;
 
-use super::Tickets;
+use super::{CheckpointLimits, Tickets};
 
 /// Reads in flight: of single leaves that are needed, and of whole strips in the background.
 const LEAF_READS: usize = 64;
@@ -31,6 +31,8 @@ pub struct Filling {
     strip_reads: usize,
     /// How many more single leaves a replay reads before it also reads whole strips.
     patience: u64,
+    /// No whole strip is read before this time.
+    pub strips_from: Nanos,
     is_verified: bool,
 }
 
@@ -41,7 +43,7 @@ struct Request {
 }
 
 impl Filling {
-    pub fn new(missing: Missing, patience: u64) -> Filling {
+    pub fn new(now: Nanos, missing: Missing, limits: CheckpointLimits) -> Filling {
         Filling {
             missing,
             queue: VecDeque::new(),
@@ -50,7 +52,8 @@ impl Filling {
             again: Vec::new(),
             asked: BTreeSet::new(),
             strip_reads: 0,
-            patience,
+            patience: 4 * limits.leaves,
+            strips_from: now.plus(limits.fill_delay),
             is_verified: false,
         }
     }
@@ -91,10 +94,10 @@ impl Filling {
     }
 
     /// The next read to start, if any. A short replay has the disk to itself, because clients wait for it.
-    pub fn read(&mut self, tickets: &mut Tickets, is_replaying: bool) -> Option<StoreIn> {
+    pub fn read(&mut self, now: Nanos, tickets: &mut Tickets, is_replaying: bool) -> Option<StoreIn> {
         let request = self.again.pop().or_else(|| self.next_leaf()).or_else(|| {
             let may = self.strip_reads < STRIP_READS && (!is_replaying || self.patience == 0);
-            let group = may.then(|| self.missing.next_group())??;
+            let group = (may && now >= self.strips_from).then(|| self.missing.next_group())??;
             self.strip_reads += 1;
             Some(Request { group, is_background: true, is_repeated: false })
         })?;

@@ -303,7 +303,8 @@ impl Realm for Kv {
     }
 
     fn note(&self, table: usize) -> Option<Note> {
-        (table == KEYS).then_some(store::note_deletion)
+        // Checkpoints note the keys whose record is a deletion.
+        (table == KEYS).then_some(|_, record| (!store::opened(record).1.lives()).then_some(0))
     }
 
     /// Every query finishes in one turn. The client continues a partial reply with another query.

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use quorate_base::planted::{self, Bug};
 use quorate_state::table;
 use quorate_state::trail::{Entry, Turn};
-use quorate_state::{Key, Table, Trail};
+use quorate_state::{Table, Trail};
 
 use super::ops::{KEY_MAX, RECORD, Record, within};
 
@@ -199,14 +199,9 @@ fn revision_of(body: &[u8]) -> u64 {
 
 /// A record of `KEYS`: its change and its version.
 #[inline]
-fn opened(record: &[u8]) -> (u64, Version<'_>) {
+pub(super) fn opened(record: &[u8]) -> (u64, Version<'_>) {
     let (change, version) = record.split_at(CHANGE);
     (change.try_into().map_or(0, u64::from_le_bytes), Version(version))
-}
-
-/// Checkpoints note the keys whose record is a deletion.
-pub fn note_deletion(_: Key<'_>, record: &[u8]) -> Option<usize> {
-    (!opened(record).1.lives()).then_some(0)
 }
 
 /// Appends a change to the trail.

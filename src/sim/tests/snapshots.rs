@@ -1,7 +1,7 @@
 //! Tests that a node deletes no snapshot before it has loaded another.
 
 use quorate_base::sum;
-use quorate_state::snapshot::VERSION;
+use quorate_journal::pages::VERSION;
 
 use super::*;
 
@@ -91,6 +91,7 @@ fn change_format(world: &mut World, file: File, to: u16) {
 #[test]
 fn a_snapshot_of_another_build_is_left_alone_and_that_build_is_named() {
     let (mut world, _, _) = with_two(1);
+    let sound = world.machine(ONE).disk.platter().clone();
     let files: Vec<File> =
         world.machine(ONE).disk.platter().keys().copied().filter(|file| file.snapshot().is_some()).collect();
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
@@ -104,6 +105,8 @@ fn a_snapshot_of_another_build_is_left_alone_and_that_build_is_named() {
     }
     let after = world.machine(ONE).disk.platter();
     assert!(files.iter().all(|file| before.get(file) == after.get(file)), "nothing is lost");
-    files.iter().for_each(|&file| change_format(&mut world, file, VERSION));
+    for file in files {
+        change_format(&mut world, file, u16::from_le_bytes([sound[&file][4], sound[&file][5]]));
+    }
     goes_on(&mut world);
 }
