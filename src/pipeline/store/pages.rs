@@ -77,8 +77,10 @@ impl Pages {
         let per_file = places_per_file(strip_bytes);
         let ends = found.files.iter().map(|&(nth, len)| nth * per_file + len.div_ceil(strip_bytes) as u32);
         let listed = found.roots.iter().flat_map(|(_, root)| &root.strips).map(|strip| strip.place + 1);
+        let newest = found.roots.last().filter(|_| planted::is(Bug::StripsOfNewestRoot));
         Pages {
             strip_bytes,
+            current: newest.map(|(_, root)| Arc::new(root.clone())),
             places: ends.chain(listed).max().unwrap_or(0),
             files: found.files.iter().map(|file| file.0).collect(),
             roots: found.roots.into_iter().map(|(file, root)| (file, Arc::new(root))).collect(),
@@ -118,9 +120,12 @@ impl Pages {
 
     /// The state was loaded from this file, or saved in it.
     fn on_kept(&mut self, file: File) {
-        if let Some(root) = self.roots.get(&file) {
-            let newest = self.newest_root().filter(|_| planted::is(Bug::StripsOfNewestRoot));
-            self.current = Some(newest.unwrap_or(root).clone());
+        let is_ignored = |root: &Root| {
+            planted::is(Bug::StripsOfNewestRoot)
+                && self.current.as_ref().is_some_and(|old| old.index > root.index)
+        };
+        if let Some(root) = self.roots.get(&file).filter(|root| !is_ignored(root)) {
+            self.current = Some(root.clone());
         }
     }
 
