@@ -252,7 +252,7 @@ impl Apply {
         self.take_order();
         self.tick(now);
         self.announce_jump();
-        let (mut due_at, was_open) = (Nanos::MAX, self.is_open());
+        let (mut due_at, was_open, was_at) = (Nanos::MAX, self.is_open(), (self.applied, self.at.offset));
         if self.serves() {
             self.begin_reads();
             // Reads that were sent before a write arrive before it, and must not see it, nor a half-applied command.
@@ -275,8 +275,13 @@ impl Apply {
         }
         self.save_some(now);
         self.freeze_for_backups();
-        let checkpoint_at =
-            if self.lanes.order.0.room() > 4 { self.turn_checkpoints() } else { now.plus(lane::RETRY) };
+        // Commands that make no progress wait for something else than this stage.
+        let commands_wait = !self.queue.is_empty() && was_at != (self.applied, self.at.offset);
+        let checkpoint_at = if self.lanes.order.0.room() > 4 {
+            self.turn_checkpoints(commands_wait)
+        } else {
+            now.plus(lane::RETRY)
+        };
         let more = !self.queue.is_empty() || self.owes_answers();
         let more = more && self.serves() && self.others_have_room() && !self.awaits_leaves();
         let more = more || !self.jumped.is_empty() || !was_open && self.is_open();

@@ -44,13 +44,13 @@ impl Apply {
     }
 
     /// Does a slice of each kind of work on checkpoints. Returns when there is more.
-    pub(super) fn turn_checkpoints(&mut self) -> Nanos {
+    pub(super) fn turn_checkpoints(&mut self, commands_wait: bool) -> Nanos {
         if self.halted {
             return Nanos::MAX;
         }
         self.begin_checkpoint();
         let has_work = |apply: &Apply| apply.checkpointer.has_work() && !apply.is_replaying();
-        for _ in 0..self.checkpointer.slices() {
+        for _ in 0..self.checkpointer.slices(commands_wait) {
             if has_work(self)
                 && let Some(news) = self.checkpointer.step(self.now, &mut self.machine)
             {

@@ -13,7 +13,7 @@ use crate::parcel::ApplyOut;
 use crate::volume::Volume;
 
 /// Strips that the store has and that are not durable yet.
-const IN_FLIGHT: usize = 12;
+const IN_FLIGHT: usize = 16;
 /// Records of this average size mostly have a leaf each, so a checkpoint writes little that has not changed.
 const LARGE_RECORD: u64 = 700;
 /// Checkpoints may always take this many bytes a second of the disk's time.
@@ -35,6 +35,8 @@ pub struct Checkpointer {
     /// Bytes of batches that were applied since then, and their amount when the changes were last weighed.
     log_bytes: u64,
     weighed_at: u64,
+    /// Their amount when the merge into the ledger began; 0 during a checkpoint.
+    phase_at: u64,
     /// The next checkpoint is due. It has an allowance if it is one of the frequent ones.
     is_wanted: bool,
     is_frequent: bool,
@@ -75,6 +77,7 @@ impl Checkpointer {
             since: Nanos(0),
             log_bytes: 0,
             weighed_at: 0,
+            phase_at: 0,
             is_wanted: false,
             is_frequent: false,
             not_before: Nanos(0),
@@ -98,7 +101,7 @@ impl Checkpointer {
     /// The state was replaced. Returns the index of the checkpoint that this abandons.
     pub fn on_loaded(&mut self, now: Nanos, ledger: Option<Ledger>) -> Option<Index> {
         self.ledger = ledger.unwrap_or_else(|| Ledger::new(self.strip_bytes));
-        (self.since, self.log_bytes, self.weighed_at) = (now, 0, 0);
+        (self.since, self.log_bytes, self.weighed_at, self.phase_at) = (now, 0, 0, 0);
         let abandoned = self.running.take().map(|running| running.base.index);
         self.publish();
         abandoned
@@ -163,6 +166,7 @@ impl Checkpointer {
         let stage = Stage::Writing;
         self.running = Some(Running { base, writing, is_frequent, is_planned: false, in_flight: 0, stage });
         (self.is_wanted, self.since, self.log_bytes, self.weighed_at) = (false, now, 0, 0);
+        self.phase_at = 0;
         self.weigh(machine);
     }
 
@@ -175,12 +179,12 @@ impl Checkpointer {
         })
     }
 
-    /// How many slices a turn should do. While the log grows faster than a checkpoint proceeds, the checkpoint gets more of the
-    /// core. Otherwise each one would take longer than the one before.
-    pub fn slices(&self) -> u64 {
+    /// How many slices a turn should do. Commands that wait come first. But the further the log runs ahead of a phase that the
+    /// store does not pace, the more of the core the checkpoint gets. Otherwise each one would take longer than the one before.
+    pub fn slices(&self, commands_wait: bool) -> u64 {
         let is_paced = self.running.as_ref().is_some_and(|running| running.is_planned);
-        let behind = self.log_bytes / (self.limits.allowance / 8).max(1);
-        if is_paced { 2 } else { (1 + behind / 2).min(SLICES_MAX) }
+        let behind = (self.log_bytes - self.phase_at) / (self.limits.allowance / 4).max(1);
+        if is_paced { 3 } else { behind.clamp(u64::from(!commands_wait), SLICES_MAX) }
     }
 
     /// Does a slice of work. Returns a message for the order stage, if there is one.
@@ -201,7 +205,7 @@ impl Checkpointer {
             Step::Planned(whole) => {
                 running.is_planned = true;
                 // After a long interval, the allowance shrinks from one checkpoint to the next instead of all at once.
-                let allowance = running.is_frequent.then_some(self.limits.allowance.max(whole / 5));
+                let allowance = running.is_frequent.then_some(self.limits.allowance.max(whole / 4));
                 self.counters().running_bytes.set(whole);
                 Some(ApplyOut::Store(StoreIn::CheckpointBegin { index, whole, allowance }))
             }
@@ -235,6 +239,7 @@ impl Checkpointer {
         let result = match stage {
             Stage::Sealing(length) if verified => {
                 writing.commit(&mut self.ledger);
+                self.phase_at = self.log_bytes;
                 self.newest = self.newest.max(index);
                 self.counters().completed.add(1);
                 if self.ledger.damaged() > 0 && !self.is_wanted {

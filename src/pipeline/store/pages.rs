@@ -23,7 +23,7 @@ use super::ops::Op;
 use crate::snapshot_files::PageFiles;
 
 /// Strips that are being written or read back. A log write may have to wait for all of them.
-const IN_FLIGHT: usize = 4;
+const IN_FLIGHT: usize = 8;
 
 /// An operation on a page file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
