@@ -1,7 +1,7 @@
 //! Tests that a node deletes no snapshot before it has loaded another.
 
 use quorate_base::sum;
-use quorate_journal::pages::VERSION;
+use quorate_journal::pages::{VERSION, locate};
 
 use super::*;
 
@@ -72,6 +72,28 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
         }
         goes_on(&mut world);
     }
+}
+
+/// The next checkpoints must build on the older root, whose strips the newer one may no longer list.
+#[test]
+fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
+    let (mut world, base, newest) = with_two(1);
+    let disk = &mut world.machine(ONE).disk;
+    let [old, new] = [base, newest].map(|index| {
+        let found = quorate_pipeline::snapshot_files::sealed(disk, CLUSTER, File::Snapshot(index));
+        found.expect("it is sealed").2.expect("it is a checkpoint")
+    });
+    for strip in new.strips.iter().filter(|strip| old.strip(strip.number).is_none()) {
+        let (file, offset) = locate(strip.place, new.strip_bytes);
+        disk.flip(file, offset, 0);
+    }
+    goes_on(&mut world);
+    until(&mut world, "a later checkpoint is the base", |world| {
+        let process = world.machines[0].process.as_ref();
+        process.is_some_and(|process| process.core.store.log().sup().marks.base.index > newest)
+    });
+    world.kill(ONE, false);
+    goes_on(&mut world);
 }
 
 /// Sets the format version in a snapshot's first chunk.
