@@ -9,9 +9,14 @@ const ONE: NodeId = NodeId(1);
 
 /// Kills node 1 while it has a sealed snapshot newer than its base. Returns the world and the indexes of both snapshots.
 fn with_two(voters: u8) -> (World, Index, Index) {
+    with_two_from(0, voters)
+}
+
+/// The same, in a world with at least this feature level.
+fn with_two_from(level: u16, voters: u8) -> (World, Index, Index) {
     (1..50)
         .find_map(|seed| {
-            let mut world = calm_of(seed, voters);
+            let mut world = Some(calm_of(seed, voters)).filter(|world| world.swarm.level >= level)?;
             let both = |world: &World| {
                 let process = world.machines[0].process.as_ref()?;
                 let base = process.core.store.log().sup().marks.base.index;
@@ -77,7 +82,7 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
 /// The next checkpoints must build on the older root, whose strips the newer one may no longer list.
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
-    let (mut world, base, newest) = with_two(1);
+    let (mut world, base, newest) = with_two_from(quorate_realms::machine::CHECKPOINT_LEVEL, 1);
     let disk = &mut world.machine(ONE).disk;
     let [old, new] = [base, newest].map(|index| {
         let found = quorate_pipeline::snapshot_files::sealed(disk, CLUSTER, File::Snapshot(index));
