@@ -30,6 +30,8 @@ pub const OPEN_NODE: u8 = 1;
 /// The time limit for the start of the cluster, and for a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+const RIGHTS: &str = "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
+
 /// The time limit for sending the output of a closed connection.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -125,7 +127,7 @@ impl Processes {
         );
         text.extend(Port::ALL.map(|port| format!("{} = '{}'\n", port.key(), self.address(node, port))));
         if node != OPEN_NODE {
-            text += "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
+            text += RIGHTS;
         }
         text
     }
@@ -292,6 +294,11 @@ impl Cluster for Processes {
 
     /// Equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
+        // The open node lets nobody download its state, so it is started again with the rights of the others.
+        self.kill(OPEN_NODE);
+        let configuration = self.configuration(OPEN_NODE) + RIGHTS;
+        fs::write(self.file(OPEN_NODE, ".toml"), configuration).map_err(|why| why.to_string())?;
+        self.start(OPEN_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
             let trailer = |&node: &u8| {
                 Trailer::decode(cluster.request(node, "GET /snapshot")?.last_chunk::<PAGE>()?).ok()?
