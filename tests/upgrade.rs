@@ -33,7 +33,7 @@ fn roll(cluster: &mut Cluster, crowd: &Crowd, name: &str, ids: std::ops::RangeIn
         cluster.await_ready(&[id]);
         crowd.time_to_ack(RESUMES);
     }
-    cluster.assert_equal_states();
+    crowd.while_paused(|| cluster.assert_equal_states());
     println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), crowd.acks());
 }
 
@@ -72,6 +72,6 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     is_raised(&mut cluster, &crowd, FEATURE, "QUORATE_NEW", "QUORATE_OLD");
     roll(&mut cluster, &crowd, "QUORATE_NEXT", 1..=3);
     is_raised(&mut cluster, &crowd, FEATURE_OF_TESTS, "QUORATE_NEXT", "QUORATE_NEW");
-    cluster.assert_equal_states();
+    crowd.while_paused(|| cluster.assert_equal_states());
     audit(&cluster.nodes(), &crowd.finish());
 }

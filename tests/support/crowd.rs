@@ -37,6 +37,7 @@ pub struct Book {
 /// State that the writers and the test share.
 struct Shared {
     over: AtomicBool,
+    paused: AtomicBool,
     began: Instant,
     acks: AtomicU64,
     reads: AtomicU64,
@@ -60,6 +61,7 @@ impl Crowd {
     pub fn paced(servers: Vec<String>, writers: usize, seed: u64, rest: Duration) -> Crowd {
         let shared = Arc::new(Shared {
             over: AtomicBool::new(false),
+            paused: AtomicBool::new(false),
             began: Instant::now(),
             acks: AtomicU64::new(0),
             reads: AtomicU64::new(0),
@@ -90,6 +92,13 @@ impl Crowd {
         });
         self.check();
         seen.unwrap_or_else(|| panic!("no write was acknowledged within {limit:?}"))
+    }
+
+    /// Does this while the writers send no new requests.
+    pub fn while_paused(&self, work: impl FnOnce()) {
+        self.shared.paused.store(true, Ordering::SeqCst);
+        work();
+        self.shared.paused.store(false, Ordering::SeqCst);
     }
 
     /// Fails if a writer has found a violation.
@@ -133,6 +142,10 @@ impl Writer {
     fn work(mut self) {
         let (mut plain, mut exact) = (None, None);
         while !self.shared.over.load(Ordering::SeqCst) {
+            if self.shared.paused.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(10));
+                continue;
+            }
             let done = match self.rng.below(8) {
                 0 => self.with(&mut exact, true, Writer::count),
                 1 | 2 => self.with(&mut plain, false, Writer::read),

@@ -20,6 +20,7 @@ pub fn admin_json(admin: SocketAddr, method: &str, path: &str) -> Value {
 }
 
 /// Saves a snapshot of each member until all are of the same log index, and compares the digests of the states in these files.
+/// No client may be writing.
 /// Takes the admin address and the data directory of each member. Returns the file of the first member.
 pub fn assert_equal_states(members: &[(SocketAddr, PathBuf)], after: &str) -> PathBuf {
     // The members also write a checkpoint or a snapshot, so that their next start has to load one.

@@ -68,7 +68,7 @@ def main(program, shots=None):
         home = f"http://{nodes[0]['admin']}/"
 
         browser.driver.get(home)
-        browser.sees("and all is well", "3 of 3 members", "No client requests")
+        browser.sees("and all is well", "3 of 3 members", "No client requests", "leaves not in memory")
         browser.look("empty-overview")
         browser.driver.get(home + "#/data")
         browser.sees("zookeeper", "czxid", "world:anyone")

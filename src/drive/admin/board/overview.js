@@ -15,6 +15,7 @@ export function overview(cluster) {
     el("ul", { class: "findings", "aria-label": "What is wrong" }, findings.map(finding)),
     el("h2", {}, "Operations"), pace(cluster), speeds(operations),
     el("h2", {}, "Members"), people(cluster),
+    el("h2", {}, "Checkpoints"), checkpoints(cluster),
   );
 }
 
@@ -63,16 +64,20 @@ function people({ members }) {
     ["batches behind", told((one) => number(one.lag)), "number"],
     ["data", told((one) => bytes(one.disk.state)), "number"],
     ["disk", told((one) => el("span", {}, `${bytes(one.disk.taken)} of ${bytes(one.disk.bound)}`, full(one.disk))), "number long"],
-    ["checkpoint", told((one) => checkpoint(one.checkpoint) ?? quiet("–")), "number long"],
   ], members, (one) => ({ class: one.role === "leader" ? "leader" : null }));
 }
 
-/// What the node is doing about its checkpoints. Older releases have none.
-function checkpoint(now) {
-  if (!now) return null;
-  if (now.missing_leaves > 0) return `${number(now.missing_leaves)} leaves to read`;
-  if (now.running_bytes === 0) return `${bytes(now.changed_bytes)} changed`;
-  return el("span", {}, `writing ${bytes(now.running_bytes)}`, full({ taken: now.running_done_bytes, bound: now.running_bytes }));
+/// Silent members and older releases report nothing about checkpoints.
+function checkpoints({ members }) {
+  const told = (tell) => (one) => (one.checkpoint ? tell(one.checkpoint) : el("span", { class: "quiet" }, "–"));
+  const running = ({ running_bytes: bound, running_done_bytes: taken }) =>
+    bound ? el("span", {}, `${bytes(taken)} of ${bytes(bound)}`, full({ taken, bound })) : "none";
+  return table("Checkpoints", [
+    ["node", (one) => [el("span", { class: "narrow" }, "node "), number(one.id)]],
+    ["changed since the last", told((now) => bytes(now.changed_bytes)), "number"],
+    ["leaves not in memory", told((now) => number(now.missing_leaves)), "number"],
+    ["being written", told(running), "number long"],
+  ], members);
 }
 
 /// A bar that shows how much of the space is used.
