@@ -212,11 +212,12 @@ impl Apply {
         self.at.offset == 0 && !self.at.again
     }
 
-    /// Whether a lane has input. Reads that wait for the state to load do not count.
+    /// Whether a lane has input. Reads that wait for the state or for a leaf do not count.
     pub fn pending(&self) -> bool {
         !self.lanes.order.1.is_empty()
             || (self.serves()
                 && self.is_open()
+                && !self.filling.as_ref().is_some_and(Filling::blocks)
                 && self.lanes.edges.iter().any(|(_, reads)| !reads.is_empty()))
     }
 

@@ -73,6 +73,11 @@ impl Filling {
         !self.awaited.is_empty()
     }
 
+    /// The same, without forgetting the leaves that have arrived.
+    pub fn blocks(&self) -> bool {
+        self.awaited.iter().rev().any(|leaf| !leaf.is_here())
+    }
+
     /// Returns true if the leaves that `name` lists are in memory. Otherwise requests them, ahead of all others.
     pub fn has(&mut self, name: impl FnOnce(&mut Wants)) -> bool {
         if self.is_awaited() {
