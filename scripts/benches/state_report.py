@@ -21,6 +21,7 @@ page from the `*.cell.json` files.
 - **State.** All keys exist before the first measurement. A value has 1,000 B: a counter and random letters, which are the same in
   every value. No system here compresses them. Each load overwrites keys that it chooses uniformly.
 - **Full load** is 16 connections with 32 writes in flight on each. The pause is the longest time without an acknowledged write.
+  Its length is `--secs` in the table of the runs. A short run may end before the first snapshot or the first cleaning of pages.
 - **Fixed rate** follows the full load after 3 s. Writes start on a Poisson schedule, and their latency counts from that schedule.
 - **Ready** is the time from the start of the process until the node has answered a linearizable read and a write of a random key.
   The node's files are not in the page cache. The kill comes after 5 s of full load, and the stop (SIGTERM) after 3 s at the fixed
