@@ -24,7 +24,7 @@ pub enum Route {
     Traces(String),
     /// The newest lines of the log.
     Log,
-    /// The file of the newest snapshot.
+    /// A snapshot of the current state.
     Download,
     /// A change that an operator orders.
     Order(Ask),

@@ -294,7 +294,7 @@ impl Cluster for Processes {
 
     /// Equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
-        // The open node lets nobody download its state, so it is started again with the rights of the others.
+        // The open node refuses all downloads. This function restarts it with the rights that the other nodes grant.
         self.kill(OPEN_NODE);
         let configuration = self.configuration(OPEN_NODE) + RIGHTS;
         fs::write(self.file(OPEN_NODE, ".toml"), configuration).map_err(|why| why.to_string())?;
