@@ -166,7 +166,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         doors,
         bells: bells.clone(),
         sources: pages,
-        dir: dir.clone(),
+        downloads: Arc::default(),
         tls: keys.clone(),
         rights,
         refused,

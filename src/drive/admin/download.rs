@@ -4,6 +4,7 @@
 //! sent, the node keeps the old version of each page that writes change.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::{Build, ClusterId, PAGE, sum};
@@ -21,6 +22,9 @@ use super::{Backend, Stream};
 const PATIENCE: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(5);
 
+/// Under writes, a slow download can keep a whole copy of the state in memory. So only this many run at the same time.
+pub const AT_ONCE: usize = 2;
+
 /// Records that are visited before other requests get a turn.
 const VISITS: usize = 4096;
 
@@ -30,10 +34,18 @@ pub struct Download {
     state: FrozenState,
     /// The length of its data, without the seal and the trailer.
     data: u64,
+    _place: Arc<()>,
 }
 
 impl Download {
     pub async fn prepare(backend: &Backend) -> Result<Download, Reply> {
+        if Arc::strong_count(&backend.downloads) > AT_ONCE {
+            let why = format!(
+                "{AT_ONCE} downloads are running at this node; try again later, or ask another member"
+            );
+            return Err(Reply::error(503, why));
+        }
+        let place = backend.downloads.clone();
         let unavailable = |why| Reply::error(503, why);
         let cluster = backend.questions.status().await.map_err(unavailable)?.cluster;
         let pickup = Pickup::default();
@@ -50,7 +62,7 @@ impl Download {
         let mut state = time::timeout(PATIENCE, frozen).await.map_err(|_| Reply::error(503, late))?;
         loop {
             match state.measure.advance(VISITS) {
-                Some(data) => return Ok(Download { cluster, state, data }),
+                Some(data) => return Ok(Download { cluster, state, data, _place: place }),
                 None => yield_now().await,
             }
         }

@@ -48,7 +48,6 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
 use crate::bell::Doorbell;
-use crate::dir::Dir;
 use crate::keys::KeyRing;
 use crate::reload::Refused;
 
@@ -91,8 +90,8 @@ pub struct Backend {
     /// Wake the loops that generate the doors' pages.
     pub bells: Vec<Arc<Doorbell>>,
     pub sources: Vec<Source>,
-    /// The directory with the snapshots for download.
-    pub dir: Arc<Dir>,
+    /// Each download of a snapshot holds a reference.
+    pub downloads: Arc<()>,
     /// `None`: without TLS. Otherwise certificates are requested, but clients without one are accepted, with the rights of
     /// `ANYBODY`.
     pub tls: Option<Arc<KeyRing>>,
@@ -189,8 +188,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let source: Source = Box::new(|text: &mut Text| text.gauge("test", "A test.", &[], 17));
-        let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target")).unwrap();
-        let dir = Arc::new(Dir::open(scratch.path()).unwrap());
+        let downloads = Arc::new(());
         let questions = Questions::new(asks, answers, Doorbell::new().unwrap());
         let (rights, refused) = (Rules::new(Rights::Open { certified: false }), Refused::default());
         let config = Args::default().check(1).unwrap();
@@ -206,7 +204,7 @@ mod tests {
             doors,
             bells,
             sources,
-            dir,
+            downloads: downloads.clone(),
             tls,
             rights,
             writes,
@@ -250,8 +248,10 @@ mod tests {
         assert!(both.contains("quorate_commit_index 5") && both.contains("quorate_test 17"), "{both}");
         let refused = get(at, &format!("POST /transfer?to=3 {close}"));
         assert!(refused.starts_with("HTTP/1.1 409 ") && refused.contains("not the leader"), "{refused}");
-        let none = get(at, &format!("GET /snapshot {close}"));
-        assert!(none.starts_with("HTTP/1.1 503 ") && none.contains("whole state in memory"), "{none}");
+        let running = vec![downloads; download::AT_ONCE];
+        let busy = get(at, &format!("GET /snapshot {close}"));
+        assert!(busy.starts_with("HTTP/1.1 503 ") && busy.contains("downloads are running"), "{busy}");
+        drop(running);
         // These members are on different hosts and do not authenticate each other: any host may have asked at the peer port.
         let mut told = |page: &str| {
             let asked = Asked { by: None, from: None, page: page.into() };
