@@ -9,7 +9,7 @@
 //! A batch below the watermark whose own frame is intact counts as present without a look at its body, since this disk has
 //! confirmed both as durable. If the body has rotted since, the next read (for `apply`, or for a lagging follower) detects
 //! it, as it does when a batch rots after recovery. Reading the whole log, of which gigabytes may be kept for followers, took
-//! seconds. Tools read every body, and so does a single voter, which cannot get another copy.
+//! seconds. Tools read every body. A single voter cannot get another copy, so it reads those that no snapshot covers.
 //!
 //! Opening rewrites damaged frames of intact bodies, then the superblock, with a new boot count and a new era that begins at
 //! the end of this log. A crash between any two of these writes does not change what the next recovery decides.
@@ -187,9 +187,19 @@ fn judge(
     let snapshots: Vec<Index> = snapshots.collect::<BTreeSet<_>>().into_iter().collect();
     let covered = if was_alone(&sup) { newest_sealed(media, sup.cluster, &files) } else { Index(0) };
     let seen = scan::testimony(media, &sup, &params, &segments, !trusting || was_alone(&sup))?;
-    let mut judge =
-        Judge { sup: &sup, params: &params, seen: &seen, covered, media: Window::new(media), trusting };
-    judge.trusting &= !judge.is_alone();
+    let mut judge = Judge {
+        sup: &sup,
+        params: &params,
+        seen: &seen,
+        covered,
+        media: Window::new(media),
+        trusted: Index(0),
+    };
+    judge.trusted = match (trusting, judge.is_alone()) {
+        (false, _) => Index(0),
+        (true, true) => seen.watermark.min(covered),
+        (true, false) => seen.watermark,
+    };
     let mut verdict = judge.all()?;
     let ghosts = judge.ghosts(&verdict);
     verdict.unreadable += judge.media.unreadable;
@@ -251,7 +261,8 @@ struct Judge<'a, M> {
     /// batches on the disk, so none of them is a torn write.
     covered: Index,
     media: Window<'a, M>,
-    trusting: bool,
+    /// Up to here, a body with an intact frame is not read.
+    trusted: Index,
 }
 
 impl<M: Media> Judge<'_, M> {
@@ -357,7 +368,7 @@ impl<M: Media> Judge<'_, M> {
     /// Whether the body is where the frames say, and is the batch that they name. Bodies of configurations are always read:
     /// the start needs them, and nothing else would detect the damage.
     fn is_whole(&mut self, word: &Word) -> bool {
-        let known = self.trusting && word.head.index <= self.seen.watermark && self.has_own(word);
+        let known = word.head.index <= self.trusted && self.has_own(word);
         if known && word.head.flags & flag::CONFIG == 0 {
             return true;
         }
