@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The unit of direct I/O: offsets, lengths and addresses are multiples of it.
 pub const PAGE: usize = 4096;
@@ -10,6 +10,21 @@ pub const PAGE: usize = 4096;
 #[repr(C, align(4096))]
 #[derive(Clone)]
 struct Page([u8; PAGE]);
+
+/// The sizes, in pages, of which freed blocks are kept for reuse, and how many of each. These are the sizes of strips.
+///
+/// glibc serves an aligned request only from a hole that is larger than the block. So the hole that a strip leaves between two
+/// long-lived allocations never fits the next strip. Under load, such holes took 2.5 GB beside a state of 4.5 GB.
+const POOLED: [usize; 3] = [16, 32, 64];
+const SPARES_MAX: usize = 48;
+
+/// Shared by all threads, because one stage fills a strip and another one drops it.
+static SPARES: [Mutex<Vec<Vec<Page>>>; POOLED.len()] = [const { Mutex::new(Vec::new()) }; POOLED.len()];
+
+fn spares(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
+    let pool = &SPARES[POOLED.iter().position(|size| *size == pages)?];
+    Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
+}
 
 /// Pages that are still being filled by one owner. `len` bytes are in use; all bytes after them are zero.
 pub struct BlockMut {
@@ -24,7 +39,9 @@ pub struct Block(Arc<BlockMut>);
 impl BlockMut {
     /// Has room for at least `capacity` bytes without reallocation; no bytes are in use yet.
     pub fn with_capacity(capacity: usize) -> BlockMut {
-        BlockMut { pages: Vec::with_capacity(capacity.div_ceil(PAGE)), len: 0 }
+        let count = capacity.div_ceil(PAGE);
+        let spare = spares(count).and_then(|mut spares| spares.pop());
+        BlockMut { pages: spare.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
     }
 
     /// `len` zero bytes in use.
@@ -75,6 +92,7 @@ impl BlockMut {
         start
     }
 
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         &whole(&self.pages)[..self.len]
     }
@@ -95,6 +113,15 @@ impl BlockMut {
     }
 }
 
+impl Drop for BlockMut {
+    fn drop(&mut self) {
+        if let Some(mut spares) = spares(self.pages.capacity()).filter(|spares| spares.len() < SPARES_MAX) {
+            self.pages.clear();
+            spares.push(std::mem::take(&mut self.pages));
+        }
+    }
+}
+
 impl Block {
     pub fn copy_of(bytes: &[u8]) -> Block {
         let mut block = BlockMut::with_capacity(bytes.len());
@@ -111,6 +138,7 @@ impl Block {
 impl Deref for Block {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         self.0.bytes()
     }
@@ -128,6 +156,7 @@ impl fmt::Debug for BlockMut {
     }
 }
 
+#[inline]
 fn whole(pages: &[Page]) -> &[u8] {
     // SAFETY: as in `bytes_mut`; shared here.
     unsafe { std::slice::from_raw_parts(pages.as_ptr().cast::<u8>(), size_of_val(pages)) }
@@ -136,6 +165,19 @@ fn whole(pages: &[Page]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_memory_of_a_strip_is_reused_without_its_bytes() {
+        let first = Block::copy_of(&[7; 16 * PAGE]);
+        let at = first.as_ptr();
+        drop(first);
+        let _splits_the_hole = vec![0u8; 8 * PAGE];
+        let mut second = BlockMut::with_capacity(16 * PAGE);
+        second.extend(b"a");
+        let second = second.freeze();
+        assert_eq!(second.as_ptr(), at);
+        assert!(second.padded().len() == PAGE && second.padded()[1..].iter().all(|&byte| byte == 0));
+    }
 
     #[test]
     fn a_block_is_aligned_and_padded_with_zeros() {
