@@ -217,7 +217,7 @@ impl Apply {
         !self.lanes.order.1.is_empty()
             || (self.serves()
                 && self.is_open()
-                && !self.filling.as_ref().is_some_and(Filling::blocks)
+                && !self.awaits_leaves()
                 && self.lanes.edges.iter().any(|(_, reads)| !reads.is_empty()))
     }
 

@@ -381,7 +381,7 @@ impl Store {
         self.writer = epoch;
         self.flight.push_back(Flight { index, epoch, bytes, left: writes.len() });
         self.flight_bytes += bytes;
-        self.pages.on_appended(bytes as u64);
+        self.pages.on_appended(batch.block().len() as u64);
         let frame = writes.len() - 1;
         for (nth, write) in writes.into_iter().enumerate() {
             let mut op = Op::Append { fence: self.fence, index };

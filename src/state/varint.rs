@@ -1,5 +1,6 @@
 //! Variable-length numbers: seven bits in each byte, lowest first; all bytes but the last have the eighth bit set.
 
+#[inline]
 pub fn write(mut number: u64, out: &mut Vec<u8>) {
     while number >= 128 {
         out.push(number as u8 | 128);
@@ -11,6 +12,10 @@ pub fn write(mut number: u64, out: &mut Vec<u8>) {
 /// Takes a number off the front.
 #[inline]
 pub fn take(input: &mut &[u8]) -> Option<u64> {
+    if let [byte @ ..128, rest @ ..] = *input {
+        *input = rest;
+        return Some((*byte).into());
+    }
     let mut number = 0;
     for (at, &byte) in input.iter().enumerate().take(10) {
         number |= u64::from(byte & 127) << (7 * at);

@@ -87,11 +87,12 @@ impl Apply {
             filling.expect(&mut wants);
             self.looked_ahead = batch.index();
         }
+        let is_preparing = filling.prepare(self.now, is_replaying);
         while let Some(read) = filling.read(self.now, &mut self.tickets, is_replaying) {
             self.told = true;
             self.lanes.order.0.post(ApplyOut::Store(read));
         }
-        next.is_some()
+        is_preparing || next.is_some()
     }
 
     pub(super) fn on_leaves(&mut self, ticket: u64, block: &Block) {
@@ -109,8 +110,8 @@ impl Apply {
     }
 
     /// Whether a command or query waits for leaves.
-    pub(super) fn awaits_leaves(&mut self) -> bool {
-        self.filling.as_mut().is_some_and(Filling::is_awaited)
+    pub(super) fn awaits_leaves(&self) -> bool {
+        self.filling.as_ref().is_some_and(Filling::is_awaited)
     }
 
     /// While leaves are on disk: applies a command only if those that it needs are in memory. `None`: it has to wait.

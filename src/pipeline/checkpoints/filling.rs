@@ -68,13 +68,7 @@ impl Filling {
     }
 
     /// Whether a command or query waits for a read.
-    pub fn is_awaited(&mut self) -> bool {
-        while self.awaited.pop_if(|leaf| leaf.is_here()).is_some() {}
-        !self.awaited.is_empty()
-    }
-
-    /// The same, without forgetting the leaves that have arrived.
-    pub fn blocks(&self) -> bool {
+    pub fn is_awaited(&self) -> bool {
         self.awaited.iter().rev().any(|leaf| !leaf.is_here())
     }
 
@@ -83,6 +77,7 @@ impl Filling {
         if self.is_awaited() {
             return false;
         }
+        self.awaited.clear();
         name(&mut self.awaited);
         self.awaited.iter().rev().for_each(|leaf| self.queue.push_front(leaf.clone()));
         self.awaited.is_empty()
@@ -98,11 +93,21 @@ impl Filling {
         self.queue.extend(wants.drain(..));
     }
 
-    /// The next read to start, if any. A short replay has the disk to itself, because clients wait for it.
+    /// Whether whole strips may be read. A short replay has the disk to itself, because clients wait for it.
+    fn may_read_strips(&self, now: Nanos, is_replaying: bool) -> bool {
+        (!is_replaying || self.patience == 0) && now >= self.strips_from
+    }
+
+    /// Does a slice of the work that precedes the reads of strips. Returns true if more is left.
+    pub fn prepare(&mut self, now: Nanos, is_replaying: bool) -> bool {
+        self.may_read_strips(now, is_replaying) && self.missing.sort()
+    }
+
+    /// The next read to start, if any.
     pub fn read(&mut self, now: Nanos, tickets: &mut Tickets, is_replaying: bool) -> Option<StoreIn> {
         let request = self.again.pop().or_else(|| self.next_leaf()).or_else(|| {
-            let may = self.strip_reads < STRIP_READS && (!is_replaying || self.patience == 0);
-            let group = (may && now >= self.strips_from).then(|| self.missing.next_group())??;
+            let may = self.strip_reads < STRIP_READS && self.may_read_strips(now, is_replaying);
+            let group = may.then(|| self.missing.next_group())??;
             self.strip_reads += 1;
             Some(Request { group, is_background: true, is_repeated: false })
         })?;
@@ -132,6 +137,7 @@ impl Filling {
             Ok(()) if request.is_background => self.strip_reads -= 1,
             Ok(()) => _ = self.asked.remove(&request.group.span().0),
         }
+        while self.awaited.pop_if(|leaf| leaf.is_here()).is_some() {}
         Ok(())
     }
 

@@ -183,7 +183,7 @@ impl Checkpointer {
     /// store does not pace, the more of the core the checkpoint gets. Otherwise each one would take longer than the one before.
     pub fn slices(&self, commands_wait: bool) -> u64 {
         let is_paced = self.running.as_ref().is_some_and(|running| running.is_planned);
-        let behind = (self.log_bytes - self.phase_at) / (self.limits.allowance / 4).max(1);
+        let behind = (self.log_bytes - self.phase_at) / (self.limits.allowance / 32).max(1);
         if is_paced { 3 } else { behind.clamp(u64::from(!commands_wait), SLICES_MAX) }
     }
 

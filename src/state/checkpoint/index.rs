@@ -75,7 +75,7 @@ impl Packer {
 }
 
 /// Decodes the next record. `key` holds the previous key, and then this one. Returns the value.
-#[inline]
+#[inline(always)]
 pub fn unpack<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (shared, rest, value) = (varint::take(input)?, varint::take(input)?, varint::take(input)?);
     key.truncate(usize::try_from(shared).ok().filter(|shared| *shared <= key.len())?);

@@ -1,30 +1,32 @@
 //! What a node remembers of its newest checkpoint, so that the next one can build on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
-use super::index::{MALFORMED, Merge};
+use super::index::{MALFORMED, Merge, unpack};
 use super::manifest::Manifest;
 use super::{Home, PartId};
 use crate::Table;
 use crate::table::{Builder, FIRST, Keys};
 
-/// Entries that one slice of work moves into the index.
-const MERGES: usize = 128;
+/// Records of the runs that one slice of work moves into the index.
+const MERGES: usize = 2048;
+/// A strip's slot in a tour's filter is its number modulo this.
+const SLOTS: usize = 1 << 16;
 
 pub struct Ledger {
     pub(super) manifest: Manifest,
+    /// A checkpoint changes it while it is written.
     pub(super) index: Table,
     /// After a start: the runs from which `index` is still being built. Clients need not wait for that.
     pub(super) unloaded: Option<Box<(Merge, Builder)>>,
-    /// The changes of the newest checkpoint that `index` does not have yet, and the last key that it has taken.
-    pub(super) unmerged: Option<(Table, Vec<u8>)>,
+    /// After an abandoned checkpoint: the former entries of `index`, as packed records. The last piece must be restored first.
+    pub(super) undo: Vec<Vec<u8>>,
     pub(super) usage: Usage,
     /// The current generation of all tables. A table with another one has replaced the table that the index describes.
     pub(super) generation: u32,
     /// By table: the newest generation that is on disk. A table that is not listed must be written completely.
     pub(super) saved: BTreeMap<PartId, u32>,
-    /// The keys of entries whose leaves have changed. They are kept until a checkpoint succeeds.
+    /// The keys that no leaf may begin with any more. They are kept until a checkpoint succeeds.
     pub(super) stale: Vec<(PartId, Keys)>,
     pub(super) tour: Option<Tour>,
     /// Strips that the disk no longer returns correctly.
@@ -37,13 +39,26 @@ pub struct Ledger {
 pub(super) struct Tour {
     /// Sorted.
     victims: Vec<u64>,
+    /// A bit for each slot that a victim has. It rules out most strips without a search.
+    slots: Vec<u64>,
+    /// The bytes in use in the victims when the tour began.
+    pub bytes: u64,
     /// The last key of the index that the cleaner has visited.
     pub after: Vec<u8>,
 }
 
 impl Tour {
+    fn new(mut victims: Vec<u64>, bytes: u64) -> Tour {
+        victims.sort_unstable();
+        let mut slots = vec![0; SLOTS / 64];
+        victims.iter().for_each(|strip| slots[*strip as usize % SLOTS / 64] |= 1 << (strip % 64));
+        Tour { victims, slots, bytes, after: Vec::new() }
+    }
+
+    #[inline]
     pub fn empties(&self, home: Home, strip_bytes: u64) -> bool {
-        home.strips(strip_bytes).any(|strip| self.victims.binary_search(&strip).is_ok())
+        let has_slot = |strip: &u64| self.slots[*strip as usize % SLOTS / 64] >> (strip % 64) & 1 == 1;
+        home.strips(strip_bytes).filter(has_slot).any(|strip| self.victims.binary_search(&strip).is_ok())
     }
 }
 
@@ -53,9 +68,15 @@ pub(super) struct Usage {
     pub strip_bytes: u64,
     /// Sorted by the strip's number.
     pub strips: Vec<(u64, u64)>,
+    /// By the low bits of a number: where that strip was found last. A start looks up the strip of every leaf.
+    hints: Vec<u32>,
 }
 
 impl Usage {
+    pub fn new(strip_bytes: u64, strips: Vec<(u64, u64)>) -> Usage {
+        Usage { strip_bytes, hints: vec![0; (4 * strips.len()).next_power_of_two()], strips }
+    }
+
     /// Counts a home as used. Returns the position of its first strip; `None` if a strip is not listed.
     #[inline]
     pub fn add(&mut self, home: Home) -> Option<usize> {
@@ -69,7 +90,12 @@ impl Usage {
     #[inline]
     fn change(&mut self, home: Home, change: impl Fn(&mut u64, u64)) -> Option<usize> {
         let (numbers, size) = (home.strips(self.strip_bytes), self.strip_bytes);
-        let first = self.strips.binary_search_by_key(&numbers.start, |strip| strip.0).ok()?;
+        let slot = numbers.start as usize & (self.hints.len() - 1);
+        let hint = &mut self.hints[slot];
+        if self.strips.get(*hint as usize).is_none_or(|strip| strip.0 != numbers.start) {
+            *hint = self.strips.binary_search_by_key(&numbers.start, |strip| strip.0).ok()? as u32;
+        }
+        let first = *hint as usize;
         for (at, number) in (first..).zip(numbers) {
             let (_, used) = self.strips.get_mut(at).filter(|strip| strip.0 == number)?;
             change(used, home.end().min((number + 1) * size) - home.at.max(number * size));
@@ -85,8 +111,8 @@ impl Ledger {
             manifest: Manifest::default(),
             index: Table::new(),
             unloaded: None,
-            unmerged: None,
-            usage: Usage { strip_bytes, strips: Vec::new() },
+            undo: Vec::new(),
+            usage: Usage::new(strip_bytes, Vec::new()),
             generation: FIRST,
             saved: BTreeMap::new(),
             stale: Vec::new(),
@@ -114,28 +140,23 @@ impl Ledger {
 
     /// Whether `merge` has work. The next checkpoint can begin only after that.
     pub fn is_merging(&self) -> bool {
-        self.unloaded.is_some() || self.unmerged.is_some()
+        self.unloaded.is_some() || !self.undo.is_empty()
     }
 
-    /// Moves some entries of the newest checkpoint into the index.
+    /// Brings some entries of the index up to date with the newest checkpoint.
     pub fn merge(&mut self) {
         if let Some(mut unloaded) = self.unloaded.take() {
             let (merge, index) = &mut *unloaded;
-            let merged = merge.run(16 * MERGES, |key, value| index.push(key, value).map_err(|_| MALFORMED));
+            let merged = merge.run(MERGES, |key, value| index.push(key, value).map_err(|_| MALFORMED));
             match merged.expect("the opening has checked these runs") {
                 true => self.index = unloaded.1.finish(),
                 false => self.unloaded = Some(unloaded),
             }
         }
-        let Some((changes, last)) = &mut self.unmerged else { return };
-        let mut merged = 0;
-        for (key, value) in changes.ascend(Bound::Excluded(last)).take(MERGES) {
-            key.copy_to(last);
-            _ = if value.is_empty() { self.index.remove(last) } else { self.index.put(last, value) };
-            merged += 1;
-        }
-        if merged < MERGES {
-            self.unmerged = None;
+        let (piece, mut key) = (self.undo.pop().unwrap_or_default(), Vec::new());
+        let mut rest = &piece[..];
+        while let Some(value) = unpack(&mut rest, &mut key) {
+            _ = if value.is_empty() { self.index.remove(&key) } else { self.index.put(&key, value) };
         }
     }
 
@@ -147,6 +168,7 @@ impl Ledger {
         let used: u64 = self.usage.strips.iter().map(|strip| strip.1).sum();
         let mut surplus = self.bytes().saturating_sub(room.clamp(used / 4 * 5, used / 5 * 9 + 4));
         let mut victims: Vec<u64> = self.damaged.iter().copied().collect();
+        let mut bytes = victims.len() as u64 * size;
         if surplus >= size {
             // The index is replaced only as a whole, so its strips would not become free.
             let held: BTreeSet<u64> = self.manifest.pieces().flat_map(|home| home.strips(size)).collect();
@@ -158,9 +180,9 @@ impl Ledger {
                 }
                 surplus = surplus.saturating_sub(size - used);
                 victims.push(number);
+                bytes += used;
             }
         }
-        victims.sort_unstable();
-        (!victims.is_empty()).then(|| Tour { victims, after: Vec::new() })
+        (!victims.is_empty()).then(|| Tour::new(victims, bytes))
     }
 }

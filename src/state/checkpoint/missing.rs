@@ -8,6 +8,8 @@ use crate::table::{Away, Shelf, Unpacker};
 
 /// Inner nodes that one slice of work settles.
 const SETTLES: usize = 32;
+/// Leaves that one slice of work sorts into their buckets.
+const SORTS: usize = 4096;
 
 /// By strip: the leaves that begin in it. A leaf that was brought in and then changed is gone.
 pub(super) type Buckets = Vec<Vec<Weak<Away>>>;
@@ -51,6 +53,8 @@ impl Group {
 
 /// Hands out the remaining reads, newest strip first. Once all leaves have arrived, it checks their digest and settles the tables.
 pub struct Missing {
+    /// Leaves that are not in their buckets yet. Clients need not wait for that.
+    pub(super) unsorted: Vec<(usize, Weak<Away>)>,
     pub(super) buckets: Buckets,
     pub(super) shelf: Arc<Shelf>,
     pub(super) unpacker: Unpacker,
@@ -76,8 +80,18 @@ impl Missing {
         self.shelf.blocking_reads.load(Ordering::Relaxed)
     }
 
+    /// Does a slice of the work that must precede `next_group`. Returns true if more is left.
+    pub fn sort(&mut self) -> bool {
+        let rest = self.unsorted.len().saturating_sub(SORTS);
+        self.unsorted.drain(rest..).for_each(|(strip, leaf)| self.buckets[strip].push(leaf));
+        if rest == 0 {
+            self.unsorted = Vec::new();
+        }
+        rest > 0
+    }
+
     pub fn next_group(&mut self) -> Option<Group> {
-        Group::next(&mut self.buckets)
+        self.unsorted.is_empty().then(|| Group::next(&mut self.buckets))?
     }
 
     /// Takes the bytes that were read for a group.
@@ -110,6 +124,9 @@ impl Missing {
             });
         }
         // Leaves that were wanted early are still listed here.
+        if self.sort() {
+            return false;
+        }
         self.buckets.truncate(self.buckets.len().saturating_sub(SETTLES));
         self.unsettled.is_empty() && self.buckets.is_empty()
     }

@@ -72,9 +72,11 @@ impl Home {
         self.at + u64::from(self.len)
     }
 
-    /// The numbers of the strips that hold a part of it.
+    /// The numbers of the strips that hold a part of it. The size of a strip is a power of two.
+    #[inline]
     fn strips(self, strip_bytes: u64) -> std::ops::Range<u64> {
-        self.at / strip_bytes..self.end().div_ceil(strip_bytes)
+        let bits = strip_bytes.trailing_zeros();
+        self.at >> bits..((self.end() - 1) >> bits) + 1
     }
 
     fn write(self, out: &mut Vec<u8>) {

@@ -3,7 +3,7 @@
 //! The index alone yields the inner nodes of all tables. With a [`Fetch`], the leaves of tables that have notes stay on disk.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use quorate_base::Block;
 use quorate_base::planted::{self, Bug};
@@ -83,8 +83,10 @@ struct Tables {
     shelf: Arc<Shelf>,
     leaves: u64,
     usage: Usage,
-    /// The leaves that are needed before the state is used, and the others.
-    buckets: [Buckets; 2],
+    /// The leaves that are needed before the state is used.
+    needed: Buckets,
+    /// The others, each with the position of its strip.
+    unsorted: Vec<(usize, Weak<Away>)>,
 }
 
 impl Opening {
@@ -98,7 +100,7 @@ impl Opening {
         fetch: Option<Box<dyn Fetch>>,
     ) -> Result<Opening, Damaged> {
         let manifest = Manifest::decode(manifest).ok_or(Damaged::Shape("its manifest is malformed"))?;
-        let mut usage = Usage { strip_bytes, strips: strips.map(|number| (number, 0)).collect() };
+        let mut usage = Usage::new(strip_bytes, strips.map(|number| (number, 0)).collect());
         for home in manifest.pieces().chain(manifest.blocks.iter().map(|block| block.home)) {
             usage.add(home).ok_or(NO_STRIP)?;
         }
@@ -114,7 +116,8 @@ impl Opening {
             note: Vec::new(),
             shelf: Arc::new(Shelf { fetch, arrived: Default::default(), blocking_reads: Default::default() }),
             leaves: 0,
-            buckets: [(); 2].map(|()| vec![Vec::new(); usage.strips.len()]),
+            needed: vec![Vec::new(); usage.strips.len()],
+            unsorted: Vec::new(),
             usage,
         };
         Ok(Opening {
@@ -136,7 +139,7 @@ impl Opening {
 
     /// The next read that can start now.
     pub fn next_job(&mut self) -> Option<Job> {
-        let leaves = || self.is_merged.then(|| Group::next(&mut self.tables.buckets[0]))?.map(Task::Leaves);
+        let leaves = || self.is_merged.then(|| Group::next(&mut self.tables.needed))?.map(Task::Leaves);
         let task = self.jobs.pop_front().or_else(leaves)?;
         self.in_flight += 1;
         Some(Job(task))
@@ -190,11 +193,11 @@ impl Opening {
 
     /// Whether `finish` may be called. Ask after `next_job` has returned `None`.
     pub fn is_ready(&self) -> bool {
-        self.is_merged && self.in_flight == 0 && self.jobs.is_empty() && self.tables.buckets[0].is_empty()
+        self.is_merged && self.in_flight == 0 && self.jobs.is_empty() && self.tables.needed.is_empty()
     }
 
     pub fn finish(mut self) -> Result<Opened, Damaged> {
-        let Tables { all, shelf, leaves, usage, buckets: [_, buckets], .. } = self.tables;
+        let Tables { all, shelf, leaves, usage, unsorted, .. } = self.tables;
         if usage.strips.iter().any(|(_, used)| *used == 0) {
             return Err(Damaged::Shape("it lists a strip that it does not use"));
         }
@@ -230,7 +233,9 @@ impl Opening {
             ..Ledger::new(usage.strip_bytes)
         });
         let (unpacker, expected) = (self.unpacker, (leaves, digest));
-        let missing = Missing { buckets, shelf, unpacker, expected, unsettled: ids, from: Vec::new() };
+        let buckets = vec![Vec::new(); usage.strips.len()];
+        let missing =
+            Missing { unsorted, buckets, shelf, unpacker, expected, unsettled: ids, from: Vec::new() };
         if missing.count() == 0 {
             missing.verify()?;
         }
@@ -251,8 +256,10 @@ impl Tables {
         let (part, skeleton, noted) = &mut self.all[self.at];
         let strip = self.usage.add(home).ok_or(NO_STRIP)?;
         let away = Arc::new(Away::new(home, records, self.shelf.clone()));
-        let may_wait = part.has_notes && self.shelf.fetch.is_some();
-        self.buckets[usize::from(may_wait)][strip].push(Arc::downgrade(&away));
+        match part.has_notes && self.shelf.fetch.is_some() {
+            true => self.unsorted.push((strip, Arc::downgrade(&away))),
+            false => self.needed[strip].push(Arc::downgrade(&away)),
+        }
         // A shorter separator is enough if the previous leaf's last key is known.
         let length = if self.only.is_empty() { key.len() } else { index::shared(&self.only, key) + 1 };
         skeleton.push(&key[..length], away);

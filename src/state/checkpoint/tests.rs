@@ -192,6 +192,7 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
                 let (state, ledger, rest) = node.open(true).unwrap();
                 (node.state, node.ledger, node.models, missing) = (state, ledger, models, Some(rest));
             } else if let Some(mut rest) = missing.take_if(|_| node.rng.chance(0.3)) {
+                while rest.sort() {}
                 while let Some(group) = rest.next_group() {
                     rest.bring(&group, &node.disk.bytes(group.span())).unwrap();
                 }
@@ -285,4 +286,16 @@ fn a_table_that_is_replaced_before_it_is_collected_ends_the_checkpoint() {
         true
     }));
     assert!(node.save(|_| true) && node.open(false).unwrap().0.tables[0].is_empty());
+}
+
+#[test]
+fn the_cleaner_does_not_take_a_neighbour_for_a_leaf_that_was_removed_meanwhile() {
+    let mut node = filled(400, 1_000);
+    let expected = node.models[0].clone();
+    node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
+    assert!(node.save(|node| {
+        node.state.tables[0].remove(&key(200));
+        true
+    }));
+    assert_eq!(records(&node.open(false).unwrap().0.tables[0]), expected);
 }

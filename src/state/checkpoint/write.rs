@@ -1,8 +1,10 @@
 //! Writes a checkpoint in slices of work, while commands continue.
 //!
-//! It first plans: it collects the changed leaves, retires their old copies, and lets the cleaner add leaves from sparse strips.
-//! It then appends the leaves, the new blocks of the trails and a run of the index to the stream. The ledger changes only when
-//! the caller reports success, so a checkpoint can be abandoned at any point.
+//! It first plans: it collects the changed leaves, and drops the entries of leaves that are gone. It then appends to the stream:
+//! the changed leaves, those that the cleaner takes from sparse strips, the new blocks of the trails, and a run of the index.
+//! Nearly all work is in that second part, in step with the bytes written, because the caller can pace only by bytes.
+//!
+//! A checkpoint can be abandoned at any point. It changes the ledger's index in place, and keeps the former entries for that case.
 
 mod plan;
 
@@ -18,10 +20,10 @@ use super::index::{Entry, Packer};
 use super::ledger::{Ledger, Tour, Usage};
 use super::manifest::{Manifest, Part, TrailBlock};
 use super::{Home, Note, PartId, Parts};
-use crate::table::Image;
+use crate::table::{Image, KEYS_AHEAD};
 use crate::{Table, trail};
 
-/// Leaves that one slice of work writes at most, and their bytes.
+/// A slice of work ends with the group that reaches so many leaves, or bytes.
 const LEAVES: usize = 96;
 const LEAF_BYTES: usize = 128 << 10;
 /// A piece of a run ends with the record that reaches this size.
@@ -52,7 +54,7 @@ enum Phase {
     Retire(usize, usize),
     /// At this position in the list of tables, of which some are written completely.
     Replace(usize),
-    Clean,
+    /// The changed leaves, and then those that the cleaner adds.
     Leaves,
     Blocks,
     Index,
@@ -72,11 +74,14 @@ pub struct Writing {
     leaves: VecDeque<(PartId, Image)>,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<trail::Block>)>,
-    /// The changes of the index.
+    /// The changes of the index, for a run that is not whole.
     changes: Table,
+    /// The former entries of the index: those that earlier slices have changed, and those of this slice.
+    undo: Vec<Vec<u8>>,
+    former: Packer,
     /// The new run replaces all earlier ones.
     is_whole: bool,
-    /// The last key that the current phase has visited.
+    /// The last key of the run so far.
     after: Vec<u8>,
     strip: BlockMut,
     full: VecDeque<(u64, Block)>,
@@ -117,13 +122,15 @@ impl Writing {
             tables,
             generation,
             manifest,
-            usage: ledger.usage.clone(),
+            usage: Usage::new(ledger.usage.strip_bytes, ledger.usage.strips.clone()),
             tour: tour.or_else(|| ledger.plan_tour(room)),
             quota: (0, 0),
             leaves: VecDeque::new(),
             leaf_bytes: 0,
             blocks,
             changes: Table::new(),
+            undo: Vec::new(),
+            former: Packer::default(),
             is_whole: false,
             after: Vec::new(),
             strip: BlockMut::with_capacity(0),
@@ -140,9 +147,9 @@ impl Writing {
             match self.phase {
                 Phase::Collect(at) => return self.collect(at, ledger, parts),
                 Phase::Retire(list, at) => self.retire_stale(list, at, ledger),
-                Phase::Replace(at) => self.retire_replaced(at, ledger),
-                Phase::Clean => return self.clean(ledger, parts),
-                Phase::Leaves => self.write_leaves(ledger),
+                Phase::Replace(at) => return self.retire_replaced(at, ledger),
+                Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(ledger),
+                Phase::Leaves => self.clean(ledger, parts),
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_piece(ledger),
                 Phase::Done => {
@@ -160,7 +167,6 @@ impl Writing {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
         ledger.saved = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         ledger.stale.clear();
-        ledger.unmerged = Some((self.changes, Vec::new()));
         let is_used = |number: &u64| self.usage.strips.binary_search_by_key(number, |strip| strip.0).is_ok();
         ledger.damaged.retain(is_used);
         (ledger.manifest, ledger.usage, ledger.tour) = (self.manifest, self.usage, self.tour);
@@ -172,50 +178,87 @@ impl Writing {
             let is_freed = |number| self.usage.strips.contains(&(number, 0));
             ledger.usage.strips.retain(|strip| !is_freed(strip.0));
         }
+        ledger.undo = self.undo;
     }
 
-    fn write_leaves(&mut self, ledger: &Ledger) {
-        let (mut count, mut bytes) = (0, 0);
-        while count < LEAVES && bytes < LEAF_BYTES {
-            let Some((id, image)) = self.leaves.pop_front() else {
-                self.phase = Phase::Blocks;
+    /// Sets an entry of the index; an empty value removes it. A slice must set each key at most once, and then call `end_slice`.
+    fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
+        let mut note = |old: Option<&[u8]>, value: &mut Vec<u8>| {
+            self.former.push(key, old.unwrap_or_default());
+            let Some(old) = old.map(|old| Entry::open(old).expect("the index in memory was checked")) else {
                 return;
             };
-            (count, bytes) = (count + 1, bytes + image.size());
-            self.scratch.clear();
-            image.write(&mut self.scratch);
-            let home = self.append();
-            self.packer.clear();
-            if let Some(note) = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1) {
-                for (key, value) in image.records() {
-                    if let Some(length) = note(key, value) {
-                        key.copy_to(&mut self.key);
-                        self.packer.push(&self.key, &value[..length]);
-                    }
+            self.usage.remove(old.home);
+            if planted::is(Bug::KeepOldNotes) || planted::is(Bug::KeepOldCount) {
+                spoil(&old, value);
+            }
+        };
+        if !value.is_empty() {
+            index.put_over(key, value, note);
+        } else if let Some(old) = index.get(key) {
+            note(Some(old), value);
+            index.remove(key);
+        } else {
+            return;
+        }
+        if !self.is_whole {
+            self.changes.put(key, value);
+        }
+    }
+
+    fn end_slice(&mut self) {
+        self.undo.push(self.former.bytes.clone());
+        self.former.clear();
+    }
+
+    /// Writes leaves in groups, so that the cache misses of a group overlap.
+    fn write_leaves(&mut self, ledger: &mut Ledger) {
+        let (mut keys, mut values): ([Vec<u8>; KEYS_AHEAD], [Vec<u8>; KEYS_AHEAD]) = Default::default();
+        let (mut count, mut bytes) = (0, 0);
+        while count < LEAVES && bytes < LEAF_BYTES && !self.leaves.is_empty() {
+            let mut group = 0;
+            while group < KEYS_AHEAD
+                && bytes < LEAF_BYTES
+                && let Some((id, image)) = self.leaves.pop_front()
+            {
+                self.leaves.get(1).inspect(|(_, later)| later.prefetch());
+                self.write_leaf(id, &image, &mut keys[group], &mut values[group]);
+                (group, bytes) = (group + 1, bytes + image.size());
+            }
+            ledger.index.foresee(&keys[..group]);
+            for (key, value) in keys.iter().zip(&mut values).take(group) {
+                self.set_entry(&mut ledger.index, key, value);
+            }
+            count += group;
+        }
+        self.end_slice();
+    }
+
+    /// Appends a leaf to the stream. `key` and `value` receive its entry.
+    fn write_leaf(&mut self, id: PartId, image: &Image, key: &mut Vec<u8>, value: &mut Vec<u8>) {
+        self.scratch.clear();
+        image.write(&mut self.scratch);
+        let home = self.append();
+        self.packer.clear();
+        if let Some(note) = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1) {
+            for (noted, value) in image.records() {
+                if let Some(length) = note(noted, value) {
+                    noted.copy_to(key);
+                    self.packer.push(key, &value[..length]);
                 }
             }
-            self.key.clear();
-            self.key.extend_from_slice(&id);
-            image.first_key().append_to(&mut self.key);
-            let mut entry = Entry { home, records: image.count() as u32, notes: &self.packer.bytes };
-            let old = || ledger.index.get(&self.key).and_then(Entry::open);
-            if planted::is(Bug::KeepOldNotes) {
-                entry.notes = old().map_or(entry.notes, |old| old.notes);
-            }
-            if planted::is(Bug::KeepOldCount) {
-                entry.records = old().map_or(entry.records, |old| old.records);
-            }
-            self.scratch.clear();
-            entry.write(&mut self.scratch);
-            self.changes.put(&self.key, &self.scratch);
         }
+        key.clear();
+        key.extend_from_slice(&id);
+        image.first_key().append_to(key);
+        value.clear();
+        Entry { home, records: image.count() as u32, notes: &self.packer.bytes }.write(value);
     }
 
     fn write_block(&mut self) {
         let Some((id, block)) = self.blocks.pop_front() else {
             self.manifest.blocks.sort_by_key(|block| (block.id, block.first));
             self.manifest.runs.push(Vec::new());
-            self.after.clear();
             self.phase = Phase::Index;
             return;
         };
@@ -231,30 +274,15 @@ impl Writing {
         });
     }
 
-    /// Writes the next piece of the run: the changes alone, or merged with the index.
+    /// Writes the next piece of the run: the changes alone, or the whole index.
     fn write_piece(&mut self, ledger: &Ledger) {
-        let from = Bound::Excluded(&self.after[..]);
-        let mut new = self.changes.ascend(from).peekable();
-        let mut old = self.is_whole.then(|| ledger.index.ascend(from)).into_iter().flatten().peekable();
+        let entries = if self.is_whole { &ledger.index } else { &self.changes };
         self.packer.clear();
-        while self.packer.bytes.len() < PIECE {
-            if let Some((key, _)) = old.peek() {
-                key.copy_to(&mut self.key);
-            }
-            let change = new.next_if(|(key, _)| old.peek().is_none() || key.order(&self.key).is_le());
-            let value = match change {
-                Some((key, value)) => {
-                    old.next_if(|_| key == self.key[..]);
-                    key.copy_to(&mut self.key);
-                    value
-                }
-                None => match old.next() {
-                    Some((_, value)) => value,
-                    None => break,
-                },
-            };
-            if !value.is_empty() || !self.is_whole {
-                self.packer.push(&self.key, value);
+        for (key, value) in entries.ascend(Bound::Excluded(&self.after)) {
+            key.copy_to(&mut self.key);
+            self.packer.push(&self.key, value);
+            if self.packer.bytes.len() >= PIECE {
+                break;
             }
         }
         if self.packer.bytes.is_empty() {
@@ -299,5 +327,15 @@ impl Writing {
         let strip = std::mem::replace(&mut self.strip, BlockMut::with_capacity(0));
         self.full.push_back((self.manifest.next_strip, strip.freeze()));
         self.manifest.next_strip += 1;
+    }
+}
+
+/// For planted bugs: gives a new entry the notes or the count of the old one.
+fn spoil(old: &Entry<'_>, value: &mut Vec<u8>) {
+    let bytes = std::mem::take(value);
+    match Entry::open(&bytes) {
+        Some(new) if planted::is(Bug::KeepOldNotes) => Entry { notes: old.notes, ..new }.write(value),
+        Some(new) => Entry { records: old.records, ..new }.write(value),
+        None => {}
     }
 }

@@ -8,18 +8,18 @@ use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
 
-use super::Table;
 use super::image::Image;
 use super::inner::{Children, Node};
 use super::leaf::{Leaf, Wants};
 use super::page::{Page, View};
+use super::{Table, fetch};
 
 /// The generation of a new table, and of leaves that were loaded.
 pub(crate) const FIRST: u32 = 1;
 
 pub(super) struct Changes {
     generation: u32,
-    /// The first key that each leaf had before its first change in this generation. The index finds the old copy by that key.
+    /// Keys that were first in a leaf when this generation began, and have lost that place. The index must drop their entries.
     stale: Keys,
     /// An estimate of the leaves that have changed in this generation.
     changed: Changed,
@@ -81,27 +81,34 @@ impl Changes {
         Changes { taken_at: (self.stale.ends.len(), self.handed.len()), ..Changes::default() }
     }
 
-    /// Returns the leaf's page for a change. After the first change in a generation, this costs one comparison.
+    /// Returns the leaf's page for a change. `renames`: the change gives the leaf another first key, or removes the leaf.
     #[inline]
-    pub fn touch<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut Page {
+    pub fn touch<'a>(&mut self, leaf: &'a mut Leaf, renames: bool) -> &'a mut Page {
         if leaf.generation != self.generation {
             self.touch_first(leaf);
+        }
+        if renames && leaf.renamed != self.generation {
+            self.rename(leaf);
         }
         leaf.settle()
     }
 
     #[cold]
     fn touch_first(&mut self, leaf: &mut Leaf) {
-        let view = View(leaf);
-        self.count(view.0);
-        if view.count() > 0 {
-            view.key(0).append_to(&mut self.stale.bytes);
-            self.stale.ends.push(self.stale.bytes.len());
-            if self.is_owed(leaf) && !planted::is(Bug::CollectLaterChange) {
-                self.handed.push(Image(leaf.page().clone()));
-            }
+        self.count(leaf);
+        if self.is_owed(leaf) && !planted::is(Bug::CollectLaterChange) {
+            self.handed.push(Image(leaf.page().clone()));
         }
         leaf.generation = self.generation;
+    }
+
+    #[cold]
+    fn rename(&mut self, leaf: &mut Leaf) {
+        if leaf.records() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
+            View(leaf).key(0).append_to(&mut self.stale.bytes);
+            self.stale.ends.push(self.stale.bytes.len());
+        }
+        leaf.renamed = self.generation;
     }
 
     /// Makes a leaf of a page that a split has created.
@@ -158,27 +165,22 @@ impl Table {
     pub(crate) fn collect(&mut self, mut each: impl FnMut(Image)) -> bool {
         let changes = &self.tray.changes;
         let Some(collecting) = &changes.collecting else { return true };
-        let next = self.leaves_from(&collecting.from, |leaf, _| {
-            if changes.is_owed(leaf) {
-                each(Image(leaf.page().clone()));
-            }
-            true
-        });
+        let (leaves, _, next) = self.node_from(&collecting.from);
+        let changed = || leaves.iter().filter(|leaf| leaf.generation > collecting.saved);
+        changed().filter_map(Leaf::here).for_each(|page| fetch(page.as_ptr()));
+        changed().filter(|leaf| changes.is_owed(leaf)).for_each(|leaf| each(Image(leaf.page().clone())));
         let collecting = next.map(|from| Collecting { saved: collecting.saved, from: from.to_vec() });
         self.tray.changes.handed.drain(..).for_each(each);
         self.tray.changes.collecting = collecting;
         self.tray.changes.collecting.is_none()
     }
 
-    /// The leaf that holds `key`, if it is in memory and has not changed after generation `saved`.
+    /// The leaf whose first key is `key`, if it is in memory and has not changed after generation `saved`. If that leaf was
+    /// removed, `key` leads to a neighbour.
     pub(crate) fn unchanged(&self, key: &[u8], saved: u32) -> Option<Image> {
-        let mut found = None;
-        self.leaves_from(key, |leaf, _| {
-            let is_unchanged = leaf.generation <= saved || planted::is(Bug::MoveChangedLeaf);
-            found = leaf.here().filter(|page| is_unchanged && View(page).count() > 0).cloned();
-            false
-        });
-        found.map(Image)
+        let leaf = &self.node_from(key).0[0];
+        let page = leaf.here().filter(|_| leaf.generation <= saved || planted::is(Bug::MoveChangedLeaf))?;
+        (View(page).count() > 0 && View(page).key(0) == *key).then(|| Image(page.clone()))
     }
 
     /// Names the leaf of `key`, if it is away.
@@ -190,34 +192,27 @@ impl Table {
     pub fn want_range(&self, from: &[u8], end: Option<&[u8]>, records: usize, wants: &mut Wants) {
         let (mut from, mut seen) = (Some(from), None);
         while let Some(key) = from {
-            from = self.leaves_from(key, |leaf, upper| {
-                leaf.want(wants);
-                // The scan may begin behind all records of the first leaf.
-                let count = seen.map_or(0, |seen| seen + leaf.records());
-                seen = Some(count);
-                count < records && upper.zip(end).is_none_or(|(upper, end)| upper <= end)
-            });
+            let (leaves, upper, _) = self.node_from(key);
+            leaves[0].want(wants);
+            // The scan may begin behind all records of the first leaf.
+            let count = seen.map_or(0, |seen| seen + leaves[0].records());
+            seen = Some(count);
+            from = upper.filter(|upper| count < records && end.is_none_or(|end| *upper <= end));
         }
     }
 
-    /// Visits the leaves of one inner node, from the one that holds `key` on. `each` also gets the leaf's upper bound. Returns
-    /// the lower bound of the next node; `None` at the end of the table, or if `each` has returned false.
-    fn leaves_from(&self, key: &[u8], mut each: impl FnMut(&Leaf, Option<&[u8]>) -> bool) -> Option<&[u8]> {
+    /// The leaves of one inner node, from the one that holds `key` on; the upper bound of that leaf; and that of the node.
+    #[inline]
+    fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>, Option<&[u8]>) {
         let mut node = match &self.root {
-            Node::Leaf(leaf) => {
-                each(leaf, None);
-                return None;
-            }
+            Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None, None),
             Node::Inner(inner) => inner,
         };
         let mut upper = None;
         loop {
             let at = node.find(key);
             match &node.children {
-                Children::Leaves(leaves) => {
-                    let is_through = (at..leaves.len()).all(|at| each(&leaves[at], node.upper(at).or(upper)));
-                    return upper.filter(|_| is_through);
-                }
+                Children::Leaves(leaves) => return (&leaves[at..], node.upper(at).or(upper), upper),
                 Children::Inners(inners) => (upper, node) = (node.upper(at).or(upper), &inners[at]),
             }
         }
@@ -225,7 +220,7 @@ impl Table {
 
     /// Once all leaves have arrived: makes the inner node above `key` hold their pages directly. Returns the next node's key.
     pub(crate) fn settle_from(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        let next = self.leaves_from(key, |_, _| true).map(<[u8]>::to_vec);
+        let next = self.node_from(key).2.map(<[u8]>::to_vec);
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => {
                 leaf.settle();

@@ -9,7 +9,7 @@ use quorate_base::sum::hash64;
 
 use super::page::{self, Key, PAGE_MAX, Page, View};
 use super::tray::Tray;
-use super::{KEY_MAX, content};
+use super::{KEY_MAX, content, fetch};
 use crate::varint;
 
 /// The records of a leaf at one moment. It shares the page with the table until the table changes it.
@@ -19,6 +19,11 @@ impl Image {
     /// At least the size of the canonical form.
     pub fn size(&self) -> usize {
         self.0.len()
+    }
+
+    /// Prefetches the page, or its beginning if it is large.
+    pub fn prefetch(&self) {
+        (0..self.size().min(PAGE_MAX)).step_by(64).for_each(|at| fetch(self.0.as_ptr().wrapping_add(at)));
     }
 
     pub fn count(&self) -> usize {

@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use quorate_base::planted::{self, Bug};
-
 use super::Way;
 use super::leaf::Leaf;
 use super::page::{self, PAGE_LOW, PAGE_MAX, Put, View};
@@ -269,7 +267,8 @@ impl Inner {
         let at = way.step();
         match &mut inner.children {
             Children::Leaves(pages) => {
-                let split = page::put(put.tray.changes.touch(&mut pages[at]), way.place, put);
+                let page = put.tray.changes.touch(&mut pages[at], way.place == Err(0));
+                let split = page::put(page, way.place, put);
                 inner.records += u64::from(put.replaced.is_none());
                 if split.is_empty() {
                     return Vec::new();
@@ -318,10 +317,8 @@ impl Inner {
         let at = inner.find(key);
         match &mut inner.children {
             Children::Leaves(pages) => {
-                let found = View(&pages[at]).find(key);
-                let forgets = planted::is(Bug::KeepRemovedLeaf) && pages[at].records() == 1;
-                let page = if forgets { pages[at].settle() } else { tray.changes.touch(&mut pages[at]) };
-                page::remove(page, found.expect("looked up before"), tray);
+                let place = View(&pages[at]).find(key).expect("looked up before");
+                page::remove(tray.changes.touch(&mut pages[at], place == 0), place, tray);
                 if View(&pages[at]).count() == 0 {
                     inner.drop_child(at);
                 } else if View(&pages[at]).live() < PAGE_LOW {
@@ -367,8 +364,8 @@ impl Inner {
                         continue;
                     }
                     let Some(page) = page::merge(one, other, tray) else { continue };
-                    *tray.changes.touch(&mut pages[left]) = page;
-                    tray.changes.touch(&mut pages[right]);
+                    *tray.changes.touch(&mut pages[left], false) = page;
+                    tray.changes.touch(&mut pages[right], true);
                     pages.remove(right);
                 }
                 Children::Inners(inners) => {

@@ -20,6 +20,8 @@ pub(super) struct Leaf {
     body: Body,
     /// The generation in which the leaf was last changed.
     pub generation: u32,
+    /// The generation in which it was created, or has last lost its first key.
+    pub renamed: u32,
 }
 
 #[derive(Clone)]
@@ -51,7 +53,7 @@ pub(crate) struct Shelf {
 
 impl Leaf {
     pub fn new(page: Page, generation: u32) -> Leaf {
-        Leaf { body: Body::Here(page), generation }
+        Leaf { body: Body::Here(page), generation, renamed: generation }
     }
 
     pub fn empty() -> Leaf {
@@ -59,7 +61,7 @@ impl Leaf {
     }
 
     pub fn away(away: Arc<Away>) -> Leaf {
-        Leaf { body: Body::Away(away), generation: FIRST }
+        Leaf { body: Body::Away(away), generation: FIRST, renamed: FIRST }
     }
 
     /// The page. Blocks if it is away.

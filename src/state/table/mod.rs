@@ -271,7 +271,7 @@ impl Table {
         let mut put = Put { key, value, key_sum, replaced: None, tray: &mut self.tray };
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
-                let split = page::put(put.tray.changes.touch(leaf), way.place, &mut put);
+                let split = page::put(put.tray.changes.touch(leaf, way.place == Err(0)), way.place, &mut put);
                 split.into_iter().map(|(s, page)| (s, Node::Leaf(put.tray.changes.adopt(page)))).collect()
             }
             Node::Inner(inner) => {
@@ -306,7 +306,7 @@ impl Table {
         match &mut self.root {
             Node::Leaf(leaf) => {
                 let at = View(leaf).find(key).expect("just seen");
-                page::remove(self.tray.changes.touch(leaf), at, &mut self.tray);
+                page::remove(self.tray.changes.touch(leaf, at == 0), at, &mut self.tray);
             }
             Node::Inner(inner) => {
                 inner.remove(key, &mut self.tray);

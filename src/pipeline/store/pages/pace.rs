@@ -1,7 +1,7 @@
 //! Keeps a checkpoint and the log in step.
 //!
 //! While a checkpoint is written, the log may use a *budget*: its free space, or a smaller allowance. The checkpoint is written
-//! just fast enough to finish within three quarters of that budget, so its writes are spread as evenly as those of the clients.
+//! just fast enough to finish within three fifths of that budget, so its writes are spread nearly as evenly as the clients'.
 //! If the disk cannot keep up, the log waits for the checkpoint in small steps, instead of stopping when the budget is spent.
 
 use quorate_base::Nanos;
@@ -16,7 +16,7 @@ pub(super) struct Pace {
     /// The expected size of the checkpoint, and how much of it is on the disk.
     whole: u64,
     pub done: u64,
-    /// The bytes of batches that may be appended, and those that were.
+    /// The bytes of batches that may be appended, and those that were. Padding does not count, since it costs a start no time.
     allowance: Option<u64>,
     pub appended: u64,
     /// What the log had taken at the start. It may take `room` more.
@@ -51,7 +51,7 @@ impl Pace {
     /// When the next strip is due, after `started` bytes.
     pub fn due(&self, started: u64, taken: u64) -> Nanos {
         let is_behind =
-            |(budget, used)| 3 * budget * u128::from(started) <= 4 * used * u128::from(self.whole);
+            |(budget, used)| 3 * budget * u128::from(started) <= 5 * used * u128::from(self.whole);
         let rate = if self.allowance.is_some() { RATE_FREQUENT } else { RATE_RARE };
         if self.budgets(taken).any(is_behind) {
             Nanos(0)
@@ -89,7 +89,7 @@ mod tests {
     fn a_checkpoint_follows_a_moderate_load_and_slows_down_a_heavy_one() {
         assert_eq!(run(0).0 / 100, 79, "idle: at the least rate");
         let (ms, log, longest) = run(24 << 10);
-        assert!((2000..2100).contains(&ms) && log == 47 && longest == 1, "{ms} {log} {longest}");
+        assert!((1600..1700).contains(&ms) && log == 38 && longest == 1, "{ms} {log} {longest}");
         let (ms, log, longest) = run(MIB / 2);
         assert!(ms == 512 && log == 56 && longest <= 6, "{ms} {log} {longest}");
     }
