@@ -6,6 +6,7 @@ import math
 import struct
 import zlib
 from collections import Counter
+from statistics import median
 
 
 def decode(text):
@@ -37,7 +38,10 @@ def p999_ms(counts):
 
 
 def split(path, cell):
-    """Returns the number of seconds and their p99.9, with and without a checkpoint on any node. `path` is the cell's file."""
+    """For the seconds with and without a checkpoint on any node: their number, their p99.9, and the median of each one's p99.9.
+
+    `path` is the cell's file.
+    """
     stem = str(path).removesuffix(".cell.json")
     with open(f"{stem}.status.jsonl") as lines:
         samples = [sample for sample in map(json.loads, lines) if sample.get("checkpoint")]
@@ -48,8 +52,11 @@ def split(path, cell):
             busy.append((before["at_s"], sample["at_s"]))
         last[sample["node"]] = sample
     groups = {True: [], False: []}
-    with open(f"{stem}.rate.hlog") as lines:
-        for start, length, _, text in (line.split(",") for line in lines if line[0].isdigit()):
-            start = cell["rate"]["window_at_s"] + float(start)
-            groups[any(begin < start + float(length) and start < end for begin, end in busy)].append(decode(text))
-    return [(len(group), p999_ms(sum(group, Counter()))) for group in groups.values()]
+    for phase in {"rate", "calm"} & cell.keys():
+        with open(f"{stem}.{phase}.hlog") as lines:
+            for start, length, _, text in (line.split(",") for line in lines if line[0].isdigit()):
+                start = cell[phase]["window_at_s"] + float(start)
+                is_busy = any(begin < start + float(length) and start < end for begin, end in busy)
+                if (counts := decode(text)) and not (is_busy and phase == "calm"):
+                    groups[is_busy].append(counts)
+    return [(len(group), p999_ms(sum(group, Counter())), median(map(p999_ms, group)) if group else None) for group in groups.values()]

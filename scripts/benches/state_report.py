@@ -31,11 +31,21 @@ page from the `*.cell.json` files.
   history, and ZooKeeper does not remove old snapshots and logs.
 """
 
+BESIDE = """
+## Latency beside checkpoints
+
+The seconds at the fixed rate, split by whether any node wrote a checkpoint. With a large state, some node nearly always does. So
+a second load (`calm`) writes at the same rate to only 10,000 of the keys, which makes no checkpoint due. It adds to the seconds
+without. Its keys are in the CPU's caches, so the ratio errs on the high side.
+
+"""
+
 MARKS = {
     "b": "the server did not keep up with the rate",
     "c": "the client was late or had no CPU to spare, so the figure includes its delays",
     "e": "some writes failed",
     "p": "the load ended early",
+    "s": "the whole machine stood still for over 5 ms, more than once a second (`machine_stalls_ms`); the figure includes that",
     "n": "other processes took more than a fifth of a core",
 }
 
@@ -56,6 +66,7 @@ def number(value, unit=1):
 
 def marks(load):
     found = [load.get(field) for field in ("behind", "invalid", "errors", "partial")]
+    found.append(len(load.get("machine_stalls_ms") or []) > load.get("secs", 0))
     found.append(load.get("others_cores", 0) > 0.2)
     return "".join(mark for mark, there in zip(MARKS, found) if there)
 
@@ -102,12 +113,13 @@ def readme(cells):
     text += "\n" + "".join(notes) if notes else ""
 
     def beside(cell):
-        (busy, slow), (calm, fast) = cell["beside"]
-        return [name(cell), f"{cell['size_gb']:g}", str(busy), number(slow), str(calm), number(fast)]
+        (busy, *slow), (calm, *fast) = cell["beside"]
+        ratio = slow[0] / fast[0] if busy and calm else None
+        return [name(cell), f"{cell['size_gb']:g}", str(busy), *map(number, slow), str(calm), *map(number, [*fast, ratio])]
 
     if rows := [beside(cell) for cell in cells if "beside" in cell]:
-        text += "\n## Latency beside checkpoints\n\nThe seconds at the fixed rate, split by whether any node wrote a checkpoint.\n\n"
-        text += table(["system", "GB", "seconds with", "their p99.9, ms", "seconds without", "their p99.9, ms"], rows)
+        head = ["their p99.9, ms", "that of a median second, ms"]
+        text += BESIDE + table(["system", "GB", "seconds with", *head, "seconds without", *head, "ratio of p99.9"], rows)
 
     def run(cell):
         settings = ", ".join(f"`{key}={value}`" for key, value in cell.get("settings", {}).items())
