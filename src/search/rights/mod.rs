@@ -82,10 +82,9 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> {
-    planted::choose(args.bug);
     let started = Instant::now();
     for seed in args.seed.. {
-        let digest = simulate(seed, ROUNDS, &args.protocol, coverage)
+        let digest = on_new_thread(args.bug, || simulate(seed, ROUNDS, &args.protocol, coverage))
             .map_err(|why| format!("{why}\n  to repeat the run, pass --seed {seed}"))?;
         println!("seed {seed}: all members have the digest {digest:032x}");
         if is_over(started, args.seconds, coverage) {
@@ -93,6 +92,17 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> 
         }
     }
     Ok(())
+}
+
+/// A thread caches compiled patterns, and a cache hit leaves a node more time in its turn. So a seed gives the same run only on a
+/// new thread.
+fn on_new_thread<R: Send>(bug: Option<Bug>, run: impl FnOnce() -> R + Send) -> R {
+    let planted = || {
+        planted::choose(bug);
+        run()
+    };
+    std::thread::scope(|scope| scope.spawn(planted).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Members restart only with even seeds, because an election postpones all expiries.
@@ -126,7 +136,7 @@ mod tests {
     fn the_same_seed_gives_the_same_run() {
         let run = || {
             let mut coverage = Coverage::default();
-            (simulate(2, 2, &[], &mut coverage).unwrap(), coverage)
+            (on_new_thread(None, || simulate(2, 2, &[], &mut coverage)).unwrap(), coverage)
         };
         assert_eq!(run(), run());
     }
