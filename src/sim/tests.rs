@@ -93,11 +93,15 @@ fn a_learner_that_is_ready_can_vote_at_once() {
 /// A replica whose state differs from all others halts with instructions for the operator.
 #[test]
 fn a_replica_whose_state_differs_is_quarantined() {
-    let mut world = calm(7);
-    until(&mut world, "clients are served", |world| world.clients.acked > 100);
-    world.machine(NodeId(2)).process.as_mut().expect("the process runs").core.apply.tamper();
-    while world.step() {}
-    let why = world.failure.clone().expect("it stops");
+    let tampered = |seed| {
+        let mut world = calm(seed);
+        until(&mut world, "clients are served", |world| world.clients.acked > 100);
+        world.machine(NodeId(2)).process.as_mut().expect("the process runs").core.apply.tamper();
+        while world.step() {}
+        world.failure.expect("it stops")
+    };
+    // If a checkpoint comes before the next comparison of digests, invariant 10 notices the difference first.
+    let why = (7..20).map(tampered).find(|why| !why.starts_with("10: ")).expect("the nodes notice it");
     for word in
         ["node 2 halts", "this replica's state differs from that of 2 others", "quarantined", "wipe it"]
     {
