@@ -66,6 +66,7 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, Trouble> {
         rate: 0.0,
         phases: Vec::new(),
         poisson: false,
+        tick_us: 0,
         preload: false,
         watchers: 0,
         warmup: 0,

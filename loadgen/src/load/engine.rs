@@ -232,7 +232,7 @@ impl<D: Driver> Engine<D> {
             }
             match source.next(now) {
                 Next::Op(op, intended) => {
-                    self.send(at, op, intended, now, S::OPEN);
+                    self.send(at, op, intended, now, S::OPEN.then(|| source.due(intended)));
                     if S::OPEN {
                         nth += 1;
                         reached = reached.max(nth);
@@ -253,7 +253,8 @@ impl<D: Driver> Engine<D> {
         last
     }
 
-    fn send(&mut self, at: usize, op: Op, intended: u64, now: u64, open: bool) {
+    /// `due`: in an open loop, when the operation should have been sent.
+    fn send(&mut self, at: usize, op: Op, intended: u64, now: u64, due: Option<u64>) {
         let link = &mut self.links[at];
         let pipe = link.pipe.as_mut().expect("a ready link has a pipe");
         let tag = link.free.pop().expect("fewer busy than slots");
@@ -269,8 +270,8 @@ impl<D: Driver> Engine<D> {
             link.in_dirty = true;
             self.dirty.push(at);
         }
-        let blocked = open && self.unblocked_at > intended;
-        let late = open && now.saturating_sub(intended.max(self.unblocked_at)) > LATE;
+        let blocked = due.is_some_and(|due| self.unblocked_at > due);
+        let late = due.is_some_and(|due| now.saturating_sub(due.max(self.unblocked_at)) > LATE);
         self.book.on_send(intended, blocked, late);
     }
 

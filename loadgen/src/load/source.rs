@@ -22,6 +22,11 @@ pub trait Source {
     const OPEN: bool;
 
     fn next(&mut self, now: u64) -> Next;
+
+    /// When the source hands out an operation with this intended start.
+    fn due(&self, intended: u64) -> u64 {
+        intended
+    }
 }
 
 /// The maximum number of keys that a scan reads.
@@ -141,6 +146,8 @@ pub struct Open {
     paces: Vec<Pace>,
     poisson: bool,
     next: f64,
+    /// Operations are handed out only at multiples of this time.
+    tick: u64,
 }
 
 impl Open {
@@ -149,7 +156,12 @@ impl Open {
         // Threads begin at different points of the period, so that they do not all send at once.
         let next = from as f64 + pacer.unit() * paces.first().map_or(0.0, |pace| pace.gap);
         paces.reverse();
-        Open { mix, pacer, paces, poisson, next }
+        Open { mix, pacer, paces, poisson, next, tick: 1 }
+    }
+
+    /// Holds each operation back until the next tick. Its latency includes that wait. 0: no ticks.
+    pub fn with_tick(self, nanos: u64) -> Open {
+        Open { tick: nanos.max(1), ..self }
     }
 }
 
@@ -169,11 +181,15 @@ impl Source for Open {
             self.next = self.next.min(intended as f64);
             self.paces.pop();
         };
-        if intended > now {
-            return Next::At(intended);
+        if self.due(intended) > now {
+            return Next::At(self.due(intended));
         }
         self.next += if self.poisson { -(1.0 - self.pacer.unit()).ln() * gap } else { gap };
         Next::Op(self.mix.draw(), intended)
+    }
+
+    fn due(&self, intended: u64) -> u64 {
+        intended.next_multiple_of(self.tick)
     }
 }
 
@@ -249,6 +265,22 @@ mod tests {
         let mut open = Open::new(mix(0.0), Rng::new(9), pace(10.0, 1_000_000_000), false, 1_000);
         let Next::At(at) = open.next(0) else { panic!("too early for an operation") };
         assert!(matches!(open.next(at), Next::Op(_, intended) if intended == at));
+    }
+
+    #[test]
+    fn ticks_delay_operations_but_not_their_intended_starts() {
+        let open = Open::new(mix(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
+        let (mut open, mut now, mut all) = (open.with_tick(10_000_000), 0, Vec::new());
+        loop {
+            match open.next(now) {
+                Next::At(at) => now = at,
+                Next::Op(_, intended) => {
+                    assert!(now % 10_000_000 == 0 && now - intended < 10_000_000, "{intended} at {now}");
+                    all.push(intended);
+                }
+                Next::Dry => return assert_eq!(all, starts(true)),
+            }
+        }
     }
 
     #[test]

@@ -177,7 +177,8 @@ impl<D: Driver> Worker<'_, D> {
         engine.book.begin(origin, (start, end));
         self.clock.sleep_until(origin);
         let driven = if plan.is_open() {
-            let mut open = Open::new(mix, pacer, plan.paces(origin), plan.poisson, origin);
+            let open = Open::new(mix, pacer, plan.paces(origin), plan.poisson, origin);
+            let mut open = open.with_tick(1_000 * u64::from(plan.tick_us));
             self.drive(&mut open, end + UNSENT_GRACE.min(plan.timeout()), end)
         } else {
             self.drive(&mut Closed { mix, until: end }, end, end)

@@ -108,6 +108,9 @@ pub struct Load {
     /// Open loop: exponentially distributed gaps instead of constant ones
     #[arg(long)]
     pub poisson: bool,
+    /// Open loop: send only every so many microseconds, to save wake-ups. Latencies include the wait for the tick
+    #[arg(long, value_name = "US", default_value_t = 0)]
+    pub tick_us: u16,
 
     /// How many keys
     #[arg(long, default_value_t = 10_000)]

@@ -99,6 +99,8 @@ pub struct Plan {
     pub rate: f64,
     pub phases: Vec<Phase>,
     pub poisson: bool,
+    #[serde(default)]
+    pub tick_us: u16,
     pub keys: u64,
     pub prefix: String,
     pub key_size: usize,
@@ -264,6 +266,7 @@ impl Plan {
             rate: args.rate,
             phases: args.phases.clone(),
             poisson: args.poisson,
+            tick_us: args.tick_us,
             keys: args.keys,
             key_size,
             value_size: args.value_size,
@@ -330,8 +333,8 @@ impl Plan {
         if self.rate < 0.0 || !self.rate.is_finite() {
             return no(format!("--rate {} is not a number of operations per second", self.rate));
         }
-        if self.poisson && !self.is_open() {
-            return no("--poisson needs an open loop: pass --rate".into());
+        if (self.poisson || self.tick_us > 0) && !self.is_open() {
+            return no("--poisson and --tick-us need an open loop: pass --rate".into());
         }
         if self.keys == 0 || self.secs == 0 || self.timeout_ms == 0 {
             return no("--keys, --secs and --timeout-ms must be at least 1".into());
@@ -526,6 +529,7 @@ pub mod tests {
             ("--conns 0", "--conns"),
             ("--reads 101", "percentage"),
             ("--poisson", "--rate"),
+            ("--tick-us 500", "--rate"),
             ("--threads 40 --conns 32", "--threads"),
             ("--key-size 5", "--key-size"),
             ("--prefix a/b", "begins with one /"),

@@ -342,7 +342,9 @@ pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Strin
     let how = if plan.is_open() {
         let rates: Vec<String> = plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
         let rate = if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
-        format!("open loop at {rate}{}", if plan.poisson { ", Poisson" } else { "" })
+        let ticks =
+            if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
+        format!("open loop at {rate}{}{ticks}", if plan.poisson { ", Poisson" } else { "" })
     } else {
         "closed loop: latencies are service times".into()
     };
