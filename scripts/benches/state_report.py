@@ -23,6 +23,8 @@ page from the `*.cell.json` files.
 - **Full load** is 16 connections with 32 writes in flight on each. The pause is the longest time without an acknowledged write.
   Its length is `--secs` in the table of the runs. A short run may end before the first snapshot or the first cleaning of pages.
 - **Fixed rate** follows the full load after 3 s. Writes start on a Poisson schedule, and their latency counts from that schedule.
+  The client sends once per tick (`--tick-us`), and the latency includes the wait for it. A client that wakes for each write never
+  lets the cores rest, and the host of a small virtual machine then stops both of them ten times a second.
 - **Ready** is the time from the start of the process until the node has answered a linearizable read and a write of a random key.
   The node's files are not in the page cache. The kill comes after 5 s of full load, and the stop (SIGTERM) after 3 s at the fixed
   rate. Of three nodes, only the one that led before the kill is ended, and the probe asks that node.
@@ -71,6 +73,11 @@ def marks(load):
     return "".join(mark for mark, there in zip(MARKS, found) if there)
 
 
+def is_disk_pause(load):
+    """Whether the disk's longest stall explains the longest pause. The canary may notice a stall 20 ms late."""
+    return any(stall + 20 >= 0.8 * load["max_gap_ms"] for stall in load.get("disk_stalls_ms", []))
+
+
 def marked(load, field, unit=1):
     return number(load.get(field), unit) + (f" `{marks(load)}`" if marks(load) else "")
 
@@ -85,7 +92,7 @@ def figures(cell):
     return [
         name(cell),
         marked(full, "ops_per_s"),
-        number(full.get("max_gap_ms")),
+        number(full.get("max_gap_ms")) + (" `d`" if is_disk_pause(full) else ""),
         number(rate.get("rate")),
         marked(rate, "p999_us", 1e3),
         number(cell.get("ready_after_kill_s")),
@@ -109,6 +116,8 @@ def readme(cells):
         text += table(head, [figures(cell) for cell in cells if cell["size_gb"] == size])
     used = "".join(marks(cell.get(load, {})) for cell in cells for load in ("full", "rate"))
     notes = [f"- `{mark}`: {meaning}.\n" for mark, meaning in MARKS.items() if mark in used]
+    if any(is_disk_pause(cell.get("full", {})) for cell in cells):
+        notes.append("- `d`: a read of 4 KiB by another process waited about as long for the disk (`disk_stalls_ms`).\n")
     notes += [f"- {name(c)}, {c['size_gb']:g} GB, did not finish: {c['failed']}\n" for c in cells if "failed" in c]
     text += "\n" + "".join(notes) if notes else ""
 
