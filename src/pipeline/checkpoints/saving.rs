@@ -157,9 +157,9 @@ impl Checkpointer {
 
     /// Begins a checkpoint of the state, which is that after the batch at `base`.
     pub fn begin(&mut self, now: Nanos, base: Base, machine: &mut Machine) {
-        // The page files may take what is planned for two and a half snapshots. Leave room to write the whole state again.
-        let planned = (self.volume.state.read() / 7).saturating_mul(20);
-        let room = planned.saturating_sub(machine.size().1 / 4 * 5);
+        // The plan has 20/7 times the largest state for the page files. This checkpoint takes a little less than half of that. The
+        // rest is for a peer's image, or for writing the whole state again.
+        let room = (self.volume.state.read() / 7).saturating_mul(9);
         machine.settle();
         let writing = Writing::begin(&mut self.ledger, machine, room);
         let is_frequent = std::mem::take(&mut self.is_frequent);

@@ -163,10 +163,14 @@ impl Ledger {
     /// Chooses the strips to empty: damaged ones, and then the emptiest until the rest takes at most `room` bytes. The rest may
     /// take 1.8 times the bytes in use, which costs a third more writes under random overwrites. Below 1.25 times, cleaning
     /// would take all of the disk's time.
-    pub(super) fn plan_tour(&self, room: u64) -> Option<Tour> {
+    ///
+    /// The next checkpoint writes `changed` bytes of leaves. Where space is tight, the plan allows for the gaps that this leaves.
+    pub(super) fn plan_tour(&self, room: u64, changed: u64) -> Option<Tour> {
         let size = self.usage.strip_bytes;
         let used: u64 = self.usage.strips.iter().map(|strip| strip.1).sum();
-        let mut surplus = self.bytes().saturating_sub(room.clamp(used / 4 * 5, used / 5 * 9 + 4));
+        let changed = if self.bytes() + changed > room { changed.min(used) } else { 0 };
+        let stays = |bytes: u64| bytes - bytes * changed / used.max(1);
+        let mut surplus = (self.bytes() + changed).saturating_sub(room.clamp(used / 4 * 5, used / 5 * 9 + 4));
         let mut victims: Vec<u64> = self.damaged.iter().copied().collect();
         let mut bytes = victims.len() as u64 * size;
         if surplus >= size {
@@ -175,6 +179,7 @@ impl Ledger {
             let mut strips = self.usage.strips.clone();
             strips.sort_unstable_by_key(|&(number, used)| (used, number));
             for (number, used) in strips.into_iter().filter(|(number, _)| !held.contains(number)) {
+                let used = stays(used);
                 if surplus == 0 || used > size / 4 * 3 {
                     break;
                 }

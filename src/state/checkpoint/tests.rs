@@ -67,12 +67,22 @@ struct Node {
     /// The manifest and the strips of the newest checkpoint.
     root: (Vec<u8>, Vec<u64>),
     written: u64,
+    room: u64,
 }
 
 impl Node {
     fn new(seed: u64) -> Node {
         let (state, models, disk, root) = Default::default();
-        Node { rng: Rng::new(seed), state, models, ledger: Ledger::new(STRIP), disk, root, written: 0 }
+        Node {
+            rng: Rng::new(seed),
+            state,
+            models,
+            ledger: Ledger::new(STRIP),
+            disk,
+            root,
+            written: 0,
+            room: u64::MAX,
+        }
     }
 
     fn put(&mut self, table: usize, key: Vec<u8>, value: Vec<u8>) {
@@ -107,7 +117,7 @@ impl Node {
         while self.ledger.is_merging() {
             self.ledger.merge();
         }
-        let mut writing = Writing::begin(&mut self.ledger, &mut self.state, u64::MAX);
+        let mut writing = Writing::begin(&mut self.ledger, &mut self.state, self.room);
         while between(self) {
             match writing.step(&mut self.ledger, &mut self.state) {
                 Step::More | Step::Planned(_) => {}
@@ -161,6 +171,7 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
     for seed in 0..12 {
         let mut node = Node::new(seed);
         let space = *node.rng.pick(&[30, 2_000, 12_000]);
+        node.room = *node.rng.pick(&[0, u64::MAX]);
         let mut missing: Option<Missing> = None;
         for round in 0..24 {
             // Tables grow and shrink, so that leaves split, merge and vanish.
@@ -170,8 +181,12 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
             if node.rng.chance(0.05) {
                 (node.state.tables[1], node.models[1]) = Default::default();
             }
+            if node.rng.chance(0.3) {
+                // The cleaner then visits every leaf, while writes remove some of them.
+                node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
+            }
             let (models, trail) = (node.models.clone(), node.state.trail.digest());
-            let fails = if node.rng.chance(0.2) { 0.1 } else { 0.0 };
+            let fails = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
             let is_saved = node.save(|node| {
                 node.change(5, space, removes);
                 !node.rng.chance(fails)
@@ -244,6 +259,28 @@ fn the_cleaner_frees_strips_that_hold_little() {
     assert_eq!(node.open(false).unwrap().0.tables[0].digest(), node.state.tables[0].digest());
 }
 
+/// Regression: a checkpoint that changed half of the leaves took twice the size of the state, so no peer's image fitted beside it.
+#[test]
+fn a_checkpoint_stays_near_its_room_however_much_has_changed() {
+    for count in [50, 400, 1_000, 3_000, 10_000] {
+        let mut node = filled(4_000, 1_000);
+        node.room = node.ledger.bytes() / 7 * 9;
+        for round in 0..8 {
+            for _ in 0..count {
+                let n = node.rng.below(4_000);
+                node.put(0, key(n), vec![2; 1_000]);
+            }
+            assert!(node.save(|_| true));
+            let bytes = node.ledger.bytes();
+            assert!(
+                bytes < node.room / 9 * 10,
+                "{count} writes, round {round}: {bytes} bytes, room for {}",
+                node.room
+            );
+        }
+    }
+}
+
 #[test]
 fn wanted_leaves_need_no_blocking_read_and_counts_need_no_leaves() {
     let node = filled(5_000, 100);
@@ -288,14 +325,22 @@ fn a_table_that_is_replaced_before_it_is_collected_ends_the_checkpoint() {
     assert!(node.save(|_| true) && node.open(false).unwrap().0.tables[0].is_empty());
 }
 
+/// Regression: the neighbour was written twice in one slice, so an abandoned checkpoint restored the wrong entry for it.
 #[test]
 fn the_cleaner_does_not_take_a_neighbour_for_a_leaf_that_was_removed_meanwhile() {
-    let mut node = filled(400, 1_000);
-    let expected = node.models[0].clone();
-    node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
-    assert!(node.save(|node| {
-        node.state.tables[0].remove(&key(200));
-        true
-    }));
-    assert_eq!(records(&node.open(false).unwrap().0.tables[0]), expected);
+    for slices in 0.. {
+        let mut node = filled(100, 1_000);
+        node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
+        let mut left = 0..slices;
+        let is_saved = node.save(|node| {
+            node.state.tables[0].remove(&key(50));
+            node.models[0].remove(&key(50));
+            left.next().is_some()
+        });
+        assert!(node.save(|_| true));
+        assert_eq!(records(&node.open(false).unwrap().0.tables[0]), node.models[0], "after {slices} slices");
+        if is_saved {
+            break;
+        }
+    }
 }

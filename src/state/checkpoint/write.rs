@@ -98,8 +98,10 @@ impl Writing {
         let (tables, generation) = (parts.tables(), ledger.generation);
         ledger.generation += 1;
         let mut manifest = Manifest { parts: Vec::new(), ..ledger.manifest.clone() };
+        let mut changed = 0;
         for &(id, note) in &tables {
             let table = parts.table(id);
+            changed += table.changed().bytes;
             if table.generation() != generation {
                 ledger.saved.remove(&id);
             }
@@ -116,14 +118,15 @@ impl Writing {
             blocks.extend(trail.map(|block| (id, block)));
         }
         manifest.parts.sort_by_key(|part| part.id);
-        let tour = ledger.tour.clone().filter(|_| ledger.damaged.is_empty());
+        // A checkpoint that changes much makes a whole tour anyway, so it plans a new one.
+        let tour = ledger.tour.clone().filter(|_| ledger.damaged.is_empty() && changed < ledger.bytes() / 8);
         Writing {
             phase: Phase::Collect(0),
             tables,
             generation,
             manifest,
             usage: Usage::new(ledger.usage.strip_bytes, ledger.usage.strips.clone()),
-            tour: tour.or_else(|| ledger.plan_tour(room)),
+            tour: tour.or_else(|| ledger.plan_tour(room, changed)),
             quota: (0, 0),
             leaves: VecDeque::new(),
             leaf_bytes: 0,

@@ -101,10 +101,8 @@ impl Writing {
         let mut work = 0;
         for (key, value) in ledger.index.ascend(Bound::Excluded(&tour.after)) {
             (work, self.quota.0) = (work + 1, self.quota.0 - 1);
-            if tour.empties(
-                Home::take(&mut &*value).expect("the index in memory was checked"),
-                self.usage.strip_bytes,
-            ) {
+            let home = Home::take(&mut &*value).expect("the index in memory was checked");
+            if tour.empties(home, self.usage.strip_bytes) {
                 work += VISITS_PER_MOVE;
                 key.copy_to(&mut self.key);
                 if let Some((id, image)) = unchanged(&self.key, ledger, parts) {
