@@ -96,6 +96,41 @@ fn full_disks_refuse_new_data_and_nothing_else() {
     within(PATIENCE, || client.put(b"more", &[2; 100]).ok()).expect("writes return");
 }
 
+/// Regression: the page files had taken the space that the image of a peer's checkpoint needs, so the member never caught up.
+#[test]
+fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
+    let Some(mut cluster) = Cluster::on_small_disks("fetch", 3, 200) else { return skipped() };
+    let (leader, away) = (cluster.leader(), cluster.follower());
+    let mut client = Client::connect(Config::new([cluster.node(leader).native])).unwrap();
+    let figure = |cluster: &Cluster, id, path| {
+        within(PATIENCE, || cluster.node(id).status()?.pointer(path)?.as_u64()).expect(path)
+    };
+    let keys = (figure(&cluster, leader, "/disk/state_max") / 100 * 85) >> 15;
+    // A write is refused while the leader drops history to make room.
+    let mut overwrite = || {
+        for key in 0..keys {
+            within(PATIENCE, || client.put(&key.to_be_bytes(), &[1; 32 << 10]).ok())
+                .expect("room for a write");
+        }
+    };
+    (0..4).for_each(|_| overwrite());
+    let last = figure(&cluster, leader, "/last");
+    cluster.doing("writing without one member");
+    cluster.kill(&[away]);
+    (0..4).for_each(|_| overwrite());
+    assert!(figure(&cluster, leader, "/base") > last, "the member could catch up from the log");
+
+    cluster.doing("fetching the state");
+    cluster.restart(away);
+    cluster.await_ready(&[away]);
+    await_agreement(&cluster.nodes());
+    cluster.doing("writing a checkpoint beside the fetched image");
+    (0..2).for_each(|_| overwrite());
+    within(PATIENCE, || (figure(&cluster, away, "/checkpoint/completed") > 0).then_some(()))
+        .expect("a checkpoint");
+    await_agreement(&cluster.nodes());
+}
+
 /// Regression: with a follower's disk at 50 writes a second, its clients once got 77 answers where others got 3,100, since the
 /// leader sent it only what its disk could take.
 #[test]

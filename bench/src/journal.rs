@@ -134,10 +134,12 @@ impl Disk for Memory {
         self.files.insert(file, vec![0; len as usize]);
         self.news.push(DiskEvent::Created { token, result: Ok(()) });
     }
-    fn end(&mut self, _: u64, _: quorate_base::ports::File, _: u64) {
+    fn end(&mut self, _: u64, _: File, _: u64) {
         unreachable!("only snapshots end")
     }
-
+    fn release(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
+        unreachable!("only page files release space")
+    }
     fn remove(&mut self, token: u64, file: File) {
         self.files.remove(&file);
         self.news.push(DiskEvent::Removed { token, result: Ok(()) });

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::{Block, ConnId, Identity, Index, Nanos};
@@ -247,6 +248,9 @@ pub trait Disk {
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates this snapshot file to `len`. `Written` confirms it.
     fn end(&mut self, token: u64, file: File, len: u64);
+    /// Returns the space of these ranges of a page file to the file system. Their bytes are lost, and the file keeps its length.
+    /// No write to them may be in flight. `Written` confirms it.
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>);
     /// Removes a file. No write to it may be in flight.
     fn remove(&mut self, token: u64, file: File);
 }

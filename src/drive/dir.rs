@@ -7,13 +7,14 @@ mod key;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_base::ports::{self, DiskFault};
 use quorate_base::{BlockMut, Index, PAGE};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::late_writes;
 
@@ -236,6 +237,20 @@ impl Dir {
         attempt().map_err(|e| fault("ending", file, len, e))
     }
 
+    /// Punches holes into a file.
+    pub fn release(&self, file: ports::File, ranges: &[Range<u64>]) -> Result<(), DiskFault> {
+        let attempt = || {
+            self.check_writable()?;
+            let open = OpenOptions::new().write(true).open(self.path_of(file))?;
+            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            ranges
+                .iter()
+                .try_for_each(|range| fallocate(&open, mode, range.start, range.end - range.start))?;
+            open.sync_all()
+        };
+        attempt().map_err(|e| fault("release of space", file, 0, e))
+    }
+
     /// Returns false if there is no spare. Removes its last page, which was the old snapshot's trailer, so that it is not taken
     /// for that snapshot.
     fn take_spare(&self, file: ports::File) -> io::Result<bool> {
@@ -378,10 +393,7 @@ pub fn fault(operation: &'static str, file: ports::File, offset: u64, why: io::E
 /// other programs have filled the file system by then. Errors are ignored: not every file system supports this.
 fn hold(file: &File, length: u64) {
     let more = length / 8 + (1 << 20);
-    // SAFETY: no pointers; the descriptor is open. The file's length does not change.
-    unsafe {
-        libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, length as i64, more as i64);
-    }
+    _ = fallocate(file, FallocateFlags::KEEP_SIZE, length, more);
 }
 
 fn unless_full(why: io::Error) -> io::Result<()> {

@@ -9,6 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -573,6 +574,10 @@ impl Disk for Executor {
 
     fn end(&mut self, token: u64, file: File, len: u64) {
         self.slow.as_mut().expect("a station with a disk has a directory").end(token, file, len);
+    }
+
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.slow.as_mut().expect("a station with a disk has a directory").release(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, Ended, File, Listener, Net, NetEvent, Turn};
@@ -447,6 +448,10 @@ impl<P: Ports> Disk for TlsPorts<'_, P> {
 
     fn end(&mut self, token: u64, file: File, len: u64) {
         self.ports.end(token, file, len);
+    }
+
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.ports.release(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -3,6 +3,7 @@
 //! Large files are removed piece by piece, and only while no file is to be created: the log may wait for one.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
@@ -15,10 +16,11 @@ use crate::dir::{Dir, Leaving};
 enum Job {
     Create { token: u64, file: File, len: u64 },
     End { token: u64, file: File, len: u64 },
+    Release { token: u64, file: File, ranges: Vec<Range<u64>> },
     Remove { token: u64, file: File },
 }
 
-/// The helper thread of a loop. The store bounds its queue: it asks for one file of each kind at a time.
+/// The helper thread of a loop. The store bounds its queue: it asks for only a few operations on each file.
 pub struct Slow {
     jobs: Sender<Job>,
     done: Receiver<DiskEvent>,
@@ -48,6 +50,9 @@ impl Slow {
                         }
                         done => DiskEvent::Written { token, result: done.map(|_| ()) },
                     },
+                    Ok(Job::Release { token, file, ranges }) => {
+                        DiskEvent::Written { token, result: dir.release(file, &ranges) }
+                    }
                     Ok(Job::Remove { token, file }) => match dir.leave(file) {
                         Ok(Some(left)) => {
                             leaving.push_back((token, left));
@@ -85,6 +90,10 @@ impl Slow {
 
     pub fn end(&mut self, token: u64, file: File, len: u64) {
         self.push(Job::End { token, file, len });
+    }
+
+    pub fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.push(Job::Release { token, file, ranges });
     }
 
     pub fn remove(&mut self, token: u64, file: File) {

@@ -177,6 +177,10 @@ impl Disk for TestDisk {
         self.asked.push((token, Ask::End { file, len }));
     }
 
+    fn release(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
+        unreachable!("the users of this disk write no page files");
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         self.asked.push((token, Ask::Remove { file }));
     }

@@ -30,6 +30,8 @@ pub struct PageFiles {
     pub files: Vec<(u32, u64)>,
     /// The snapshot files that are roots.
     pub roots: Vec<(File, Root)>,
+    /// The snapshot files that were not read, or could not be read. Each of them may be a root.
+    pub unread: Vec<File>,
 }
 
 /// A sealed snapshot file: where the log continues, the length that a peer would fetch, and the root if it is one.
@@ -58,6 +60,7 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
             pair.reverse();
         }
         let best = *pair.last().expect("there is at least one entry");
+        snapshot_files.pages.unread.extend(pair.iter().filter(|file| **file != best));
         snapshot_files.files.extend(pair);
         match sealed(media, cluster, best) {
             Ok((base, length, root)) => {
@@ -69,6 +72,7 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
             }
             Err(why) => {
                 tracing::warn!("{why}");
+                snapshot_files.pages.unread.push(best);
                 if matches!(why, BadSnapshot::Version { .. }) && index >= log.sup().marks.base.index {
                     foreign = Some(why);
                 }

@@ -207,7 +207,7 @@ impl Store {
             (Op::Pages(step), result) => self.on_pages(step, result, disk),
             (Op::Snapshot(index, life, step), result) => {
                 if let snapshots::Step::Leave(file) = step {
-                    self.pages.on_removed(file);
+                    self.on_snapshot_removed(file, disk);
                 }
                 self.snapshots.on_disk((index, life, step), result, &mut self.ops, disk, &mut self.out);
             }

@@ -134,6 +134,10 @@ impl Replica {
             }
             _ => {
                 self.abandon_install();
+                // The disk is planned for two copies of the state. This log will be replaced, so its older snapshots can go now.
+                if let Some(own) = self.next_base(0, false).filter(|_| base > self.log.last()) {
+                    self.rebase(now, own);
+                }
                 self.install = Some(offer);
             }
         }

@@ -109,6 +109,7 @@ enum Work {
     Read { file: File, offset: u64, len: usize },
     Create { file: File, len: u64 },
     End { file: File, len: u64 },
+    Release { file: File, ranges: Vec<Range<u64>> },
     Remove { file: File },
 }
 
@@ -130,6 +131,8 @@ pub struct VirtualDisk {
     late: Vec<(Nanos, File, u64, Block)>,
     /// Pages that cannot be read until they are written again.
     bad: BTreeSet<(File, usize)>,
+    /// Pages that take no space until they are written again.
+    holes: BTreeSet<(File, usize)>,
     next: u64,
     rng: Rng,
     pub habits: Habits,
@@ -165,6 +168,7 @@ impl VirtualDisk {
             flying: BTreeMap::new(),
             late: Vec::new(),
             bad: BTreeSet::new(),
+            holes: BTreeSet::new(),
             next: 0,
             rng,
             habits: Habits::default(),
@@ -197,6 +201,7 @@ impl VirtualDisk {
         self.flying.clear();
         self.late.clear();
         self.bad.clear();
+        self.holes.clear();
         self.platter = copy.platter;
         *self.written.strips() = copy.strips;
         self.notes.put_back(copy.notes);
@@ -243,7 +248,8 @@ impl VirtualDisk {
 
     /// Whether the files may grow by `more` bytes. A refusal is counted in `misdeeds`.
     fn has_room(&mut self, more: usize) -> bool {
-        let taken = || self.platter.values().chain(&self.spare).map(Vec::len).sum::<usize>() + more;
+        let lengths = || self.platter.values().chain(&self.spare).map(Vec::len).sum::<usize>();
+        let taken = || lengths() + more - self.holes.len() * PAGE;
         let small = self.habits.capacity.is_some_and(|capacity| taken() as u64 > capacity);
         let full = more > 0 && (self.habits.full || small);
         self.misdeeds.full += u64::from(full);
@@ -262,6 +268,7 @@ impl VirtualDisk {
         self.flying.clear();
         self.late.clear();
         self.bad.clear();
+        self.holes.clear();
         (self.crash_in, self.crashed) = (None, false);
         self.notes.begin_anew();
         self.atlas.sure = self.notes.sure;
@@ -305,6 +312,7 @@ impl VirtualDisk {
         }
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
             self.bad.remove(&(file, page));
+            self.holes.remove(&(file, page));
         }
         if all {
             self.note(file, offset, bytes);
@@ -362,6 +370,10 @@ impl VirtualDisk {
             }
             Work::Create { file, len } => DiskEvent::Created { token, result: self.finish_create(file, len) },
             Work::End { file, len } => DiskEvent::Written { token, result: self.finish_end(file, len) },
+            Work::Release { file, ranges } => {
+                ranges.into_iter().for_each(|range| self.punch(file, range));
+                DiskEvent::Written { token, result: Ok(()) }
+            }
             Work::Remove { file } => {
                 self.take_away(file);
                 DiskEvent::Removed { token, result: Ok(()) }
@@ -388,7 +400,8 @@ impl VirtualDisk {
             None => return Err(fault("no such file")),
             Some(image) if file.grows() => {
                 let more = (offset as usize + bytes.len()).saturating_sub(image.len());
-                if !self.has_room(more) {
+                let (first, end) = (offset as usize / PAGE, (offset as usize + bytes.len()) / PAGE);
+                if !self.has_room(more + self.holes.range((file, first)..(file, end)).count() * PAGE) {
                     return Err(fault("no space left on device"));
                 }
             }
@@ -447,40 +460,6 @@ impl VirtualDisk {
             }
         }
         Ok(())
-    }
-
-    fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        // Reusing the spare needs no extra space.
-        let is_spare = self.spare.is_some() && file.snapshot().is_some();
-        if !is_spare && !self.has_room((len as usize).max(PAGE)) {
-            return Err(fault("create", file, 0, "no space left on device"));
-        }
-        if self.habits.dead {
-            self.misdeeds.errors += 1;
-            return Err(fault("create", file, 0, "input/output error"));
-        }
-        let spare = self.spare.take_if(|_| file.snapshot().is_some());
-        self.platter.insert(file, spare.unwrap_or_else(|| vec![0; len as usize]));
-        Ok(())
-    }
-
-    fn finish_end(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        if self.habits.dead {
-            self.misdeeds.errors += 1;
-            return Err(fault("end", file, len, "input/output error"));
-        }
-        let image = self.platter.get_mut(&file).ok_or_else(|| fault("end", file, len, "no such file"))?;
-        image.truncate(len as usize);
-        Ok(())
-    }
-
-    /// Removes a file. Like the real driver, keeps a snapshot as the spare and cuts off its last page to invalidate it.
-    fn take_away(&mut self, file: File) {
-        let Some(mut image) = self.platter.remove(&file) else { return };
-        if file.snapshot().is_some() && self.spare.is_none() {
-            image.truncate(image.len().saturating_sub(PAGE));
-            self.spare = Some(image);
-        }
     }
 
     /// Whether the atlas lets this node lose what these pages hold.
@@ -559,6 +538,10 @@ impl Disk for VirtualDisk {
         self.start(token, Work::End { file, len });
     }
 
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.start(token, Work::Release { file, ranges });
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         let writes = |work: &Work| matches!(work, Work::Write { file: other, .. } if *other == file);
         if self.flying.values().any(|(_, work)| writes(work)) {
@@ -569,6 +552,7 @@ impl Disk for VirtualDisk {
 }
 
 mod crash;
+mod files;
 mod media;
 #[cfg(test)]
 mod tests;

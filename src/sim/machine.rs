@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
@@ -166,6 +167,9 @@ impl Disk for VirtualPorts<'_> {
     }
     fn end(&mut self, token: u64, file: File, len: u64) {
         Disk::end(self.disk, token, file, len);
+    }
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        Disk::release(self.disk, token, file, ranges);
     }
     fn remove(&mut self, token: u64, file: File) {
         Disk::remove(self.disk, token, file);

@@ -4,6 +4,7 @@
 //! which a batch of commands shares. But it would pin the log's memory and count it as locked.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
@@ -103,6 +104,10 @@ impl Disk for EventLoop {
 
     fn end(&mut self, token: u64, file: File, len: u64) {
         self.files().slow.end(token, file, len);
+    }
+
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.files().slow.release(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -1,6 +1,8 @@
 //! The store's disk operations in flight. A token names a slot and the slot's use, so a stale completion of an earlier use finds
 //! nothing.
 
+use std::ops::Range;
+
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
 use quorate_journal::Write;
@@ -85,6 +87,11 @@ impl Ops {
     pub fn end(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
         let token = self.token(op);
         disk.end(token, file, len);
+    }
+
+    pub fn release(&mut self, op: Op, file: File, ranges: Vec<Range<u64>>, disk: &mut impl Disk) {
+        let token = self.token(op);
+        disk.release(token, file, ranges);
     }
 
     pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {

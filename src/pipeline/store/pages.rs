@@ -5,6 +5,7 @@
 
 mod pace;
 mod reads;
+mod release;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,6 +36,8 @@ pub enum Step {
     /// Reads the given part of a gather.
     Gather(u64, usize),
     Scrub(Strip),
+    /// Returns the free places of a page file to the file system.
+    Release,
 }
 
 #[derive(Default)]
@@ -49,6 +52,12 @@ pub(super) struct Pages {
     busy: BTreeSet<u32>,
     /// The roots whose files exist, or may exist.
     roots: BTreeMap<File, Arc<Root>>,
+    /// Snapshot files that may be roots, but were not read at the start.
+    unread: Vec<File>,
+    /// A fetch has begun since the last checkpoint, so places that become free are released.
+    has_fetched: bool,
+    /// The releases in flight. No strip is written meanwhile.
+    releases: usize,
     /// The checkpoint on which the state in memory builds. Its root file may be gone.
     current: Option<Arc<Root>>,
     attempt: Option<Attempt>,
@@ -82,6 +91,7 @@ impl Pages {
             strip_bytes,
             current: newest.map(|(_, root)| Arc::new(root.clone())),
             places: ends.chain(listed).max().unwrap_or(0),
+            unread: found.unread,
             files: found.files.iter().map(|file| file.0).collect(),
             roots: found.roots.into_iter().map(|(file, root)| (file, Arc::new(root))).collect(),
             ..Pages::default()
@@ -112,7 +122,8 @@ impl Pages {
     }
 
     /// This snapshot file is gone, or is being replaced.
-    pub fn on_removed(&mut self, file: File) {
+    fn on_removed(&mut self, file: File) {
+        self.unread.retain(|unread| *unread != file);
         if self.roots.remove(&file).is_some() {
             self.find_free();
         }
@@ -134,15 +145,22 @@ impl Pages {
         self.attempt.take_if(|attempt| attempt.index == index).is_some()
     }
 
-    fn find_free(&mut self) {
-        let Some(attempt) = &self.attempt else { return };
+    /// The free places, in descending order.
+    fn unheld(&self) -> Vec<u32> {
         let mut is_held = vec![false; self.places as usize];
         let roots = self.roots.values().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current);
-        let strips = roots.flat_map(|root| &root.strips).chain(&attempt.strips);
+        let written = self.attempt.iter().flat_map(|attempt| &attempt.strips);
+        let strips = roots.flat_map(|root| &root.strips).chain(written);
         for place in strips.map(|strip| strip.place).chain(self.busy.iter().copied()) {
             is_held[place as usize] = true;
         }
-        self.free = (0..self.places).rev().filter(|place| !is_held[*place as usize]).collect();
+        (0..self.places).rev().filter(|place| !is_held[*place as usize]).collect()
+    }
+
+    fn find_free(&mut self) {
+        if self.attempt.is_some() {
+            self.free = self.unheld();
+        }
     }
 }
 
@@ -159,6 +177,8 @@ impl Store {
                 if self.snapshots.may_begin(index, &mut self.ops, disk) =>
             {
                 self.pages.on_removed(self.snapshots.free_name(index));
+                self.pages.has_fetched = true;
+                self.release_free_places(disk);
             }
             StoreIn::SnapshotKeep { index } => self.pages.on_kept(self.snapshots.name(index)),
             StoreIn::SnapshotDrop { index } if self.pages.cancel(index) => {
@@ -187,7 +207,11 @@ impl Store {
                 pages.lives += 1;
                 let (life, queue, strips) = (pages.lives, VecDeque::new(), Vec::new());
                 pages.attempt = Some(Attempt { index, life, verifies, queue, strips, pace });
-                pages.find_free();
+                // The state has come from a snapshot file, which stays until this checkpoint has replaced it.
+                if pages.current.is_none() {
+                    self.release_free_places(disk);
+                }
+                self.pages.find_free();
             }
             StoreIn::Strip { index, number, block } => {
                 // Without an attempt, the checkpoint has failed meanwhile.
@@ -228,6 +252,7 @@ impl Store {
         let file =
             self.snapshots.write_whole(index, root.encode(), snapshot::seal(&base), &mut self.ops, disk);
         pages.roots.insert(file, Arc::new(root));
+        pages.has_fetched = false;
     }
 
     /// Starts the writes and the background reads that are due. Returns when the next one is.
@@ -235,7 +260,11 @@ impl Store {
         let scrub_at = self.scrub(now, disk);
         let (size, pages) = (self.pages.strip_bytes, &mut self.pages);
         let Some(attempt) = &mut pages.attempt else { return scrub_at };
-        while pages.busy.len() < IN_FLIGHT && !attempt.queue.is_empty() && !pages.creating {
+        while pages.busy.len() < IN_FLIGHT
+            && !attempt.queue.is_empty()
+            && !pages.creating
+            && pages.releases == 0
+        {
             let due = attempt.pace.due(attempt.strips.len() as u64 * size, self.log.taken());
             if due > now && !pages.hurries {
                 return due.min(scrub_at);
@@ -272,6 +301,7 @@ impl Store {
             Step::Write(life, strip) | Step::Check(life, strip) => (life, strip),
             Step::Gather(id, part) => return self.on_gathered(id, part, result.ok().flatten()),
             Step::Scrub(strip) => return self.on_scrubbed(strip, result.ok().flatten()),
+            Step::Release => return self.on_released(result.err()),
             Step::Create(nth) => {
                 self.pages.creating = false;
                 return match result {

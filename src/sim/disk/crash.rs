@@ -54,6 +54,10 @@ impl VirtualDisk {
                         image.truncate(len as usize + self.rng.below(surplus + 1) as usize * PAGE);
                     }
                 }
+                Work::Release { file, mut ranges } => {
+                    ranges.retain(|_| self.rng.chance(0.5));
+                    ranges.into_iter().for_each(|range| self.punch(file, range));
+                }
                 Work::Read { .. } => {}
             }
         }
