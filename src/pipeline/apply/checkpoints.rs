@@ -3,7 +3,7 @@
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Block, Index, Nanos};
 use quorate_realms::machine::CHECKPOINT_LEVEL;
-use quorate_state::checkpoint::Damaged;
+use quorate_state::checkpoint::{Damaged, Parts};
 use quorate_state::{Command, Wants};
 
 use super::Apply;
@@ -12,6 +12,8 @@ use crate::parcel::{ApplyOut, Reads};
 
 /// When a query has to wait, the leaves of so many later ones are requested with its own.
 const QUERIES_AHEAD: usize = 64;
+/// A long command that blocks more often in one turn continues when all leaves are in memory.
+const BLOCKING_READS_MAX: u64 = 64;
 
 impl Apply {
     /// Call this before the first turn.
@@ -127,13 +129,16 @@ impl Apply {
         if !filling.has(|wants| is_exact = self.machine.wants(command, wants)) {
             return None;
         }
-        let blocking =
-            |apply: &Apply| apply.filling.as_ref().map(|filling| filling.missing().blocking_reads());
-        let before = blocking(self);
+        let before = filling.missing().blocking_reads();
         let result = apply(self);
+        let Some(filling) = &mut self.filling else { return Some(result) };
+        let blocking = filling.missing().blocking_reads() - before;
         // Reads that waited for this command were answered with it, and may have blocked, too.
-        if is_exact && !self.sent_early && blocking(self) > before {
+        if is_exact && !self.sent_early && blocking > 0 {
             self.setup.volume.checkpoints.unforeseen_commands.add(1);
+        }
+        if blocking > BLOCKING_READS_MAX && self.machine.is_busy() {
+            filling.await_all();
         }
         Some(result)
     }

@@ -23,6 +23,8 @@ pub struct Filling {
     queue: VecDeque<Arc<Away>>,
     /// The leaves that the current command or query waits for.
     awaited: Wants,
+    /// It waits for all leaves.
+    awaits_all: bool,
     pending: BTreeMap<u64, Request>,
     /// Reads to repeat: the first fault may have been in the reading.
     again: Vec<Request>,
@@ -48,6 +50,7 @@ impl Filling {
             missing,
             queue: VecDeque::new(),
             awaited: Wants::new(),
+            awaits_all: false,
             pending: BTreeMap::new(),
             again: Vec::new(),
             asked: BTreeSet::new(),
@@ -69,7 +72,12 @@ impl Filling {
 
     /// Whether a command or query waits for a read.
     pub fn is_awaited(&self) -> bool {
-        self.awaited.iter().rev().any(|leaf| !leaf.is_here())
+        self.awaited.iter().rev().any(|leaf| !leaf.is_here()) || (self.awaits_all && self.missing.count() > 0)
+    }
+
+    /// The current command scans leaves that it has not named. Reading all strips in order is quicker than a read for each leaf.
+    pub fn await_all(&mut self) {
+        (self.awaits_all, self.patience, self.strips_from) = (true, 0, Nanos(0));
     }
 
     /// Returns true if the leaves that `name` lists are in memory. Otherwise requests them, ahead of all others.

@@ -11,8 +11,8 @@ use super::ops::{
     ArchivedMust, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, Must, Node, Op, Put,
     PutRef, Range, Step, Target, Txn, reply_flag,
 };
+use super::run::Run;
 use super::store::NOW;
-use super::write::Run;
 use super::{Kv, VISITS};
 use crate::reply::{self, Status};
 use crate::{Effects, Flow};

@@ -15,6 +15,7 @@ pub mod model;
 mod picture;
 mod read;
 mod rights;
+mod run;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -80,9 +81,9 @@ pub struct Kv {
     freeing: bool,
     /// The number of lease ids generated so far.
     granted: u64,
-    run: Option<write::Run>,
+    run: Option<run::Run>,
     /// The last finished run, whose buffers the next one reuses.
-    ended: write::Run,
+    ended: run::Run,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     heard_of: Nanos,
     /// The maximum detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
@@ -132,7 +133,7 @@ impl Kv {
             freeing: false,
             granted: 0,
             run: None,
-            ended: write::Run::default(),
+            ended: run::Run::default(),
             heard_of: Nanos(0),
             watched: Cell::new(Detail::Nothing),
             level: 1,

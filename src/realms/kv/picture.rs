@@ -9,7 +9,7 @@ use super::Kv;
 use super::auth::Auth;
 use super::lease::Term;
 use super::ops::{Bounds, Record, flag};
-use super::store::{ATTACHED, LEASES, META, Store, Version};
+use super::store::{ATTACHED, KEYS, LEASES, META, Store, Version};
 use crate::reply::Status;
 
 pub struct Picture {
@@ -35,6 +35,11 @@ impl Picture {
 
     pub fn compacted(&self) -> u64 {
         self.store.compacted
+    }
+
+    /// How many keys one slice of a scan should visit, up to `most`. Shortly after a start, each may have to be read from disk.
+    pub fn visits(&self, most: usize) -> usize {
+        self.store.tables[KEYS].visits(most)
     }
 
     /// All leases with their times to live in seconds, in the order of their ids.

@@ -52,7 +52,7 @@ pub struct Store {
     /// One entry for each `Change`, linked to the previous change of the same key.
     pub trail: Trail,
     /// The set of keys whose record is a deletion. This derived index allows counting a range without a scan.
-    deleted: Table,
+    pub deleted: Table,
     /// The revision of the last completed operation.
     pub revision: u64,
     /// The oldest readable revision.

@@ -1,3 +1,4 @@
+mod away;
 mod large;
 mod maintenance;
 mod rights;

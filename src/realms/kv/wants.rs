@@ -3,15 +3,21 @@
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
+use quorate_state::table::Span;
 use quorate_state::{Command, Wants};
 
 use super::guarded::Guarded;
-use super::ops::{self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedStep, Query, Write};
+use super::lease::attached;
+use super::ops::{
+    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write,
+    flag,
+};
+use super::run::Item;
 use super::store::{ATTACHED, KEYS};
-use super::{Kv, SLICE_DELETES, VISITS};
+use super::{Kv, SLICE_DELETES, VISITS, part};
 
-/// The most records that are named for the ranges of one command or query.
-const RECORDS: usize = 2 * VISITS;
+/// The most records that are named for the ranges of one turn: those of a transaction's compares, and those of its steps.
+const RECORDS: usize = 2 * VISITS + TXN_STEPS_MAX;
 
 struct Wanting<'a> {
     kv: &'a Kv,
@@ -34,27 +40,45 @@ impl Wanting<'_> {
         granted
     }
 
-    fn range(&mut self, key: &[u8], end: &[u8], records: usize) {
+    fn range(&mut self, (from, end): (&[u8], &[u8]), back: bool, records: usize) {
         if end.is_empty() {
-            return self.key(key);
+            return self.key(from);
         }
-        let (table, end, records) =
-            (&self.kv.store.tables[KEYS], Some(end).filter(|end| *end != [0]), self.spend(records));
-        table.want_range(key, end, records, self.wants);
-        end.into_iter().for_each(|end| self.key(end)); // A count looks at both ends.
+        let (span, granted) =
+            (Span { from, end: Some(end).filter(|end| *end != [0]), back }, self.spend(records));
+        self.left += granted.saturating_sub(self.kv.store.tables[KEYS].want_range(span, granted, self.wants));
+        span.end.into_iter().chain([from]).for_each(|key| self.key(key)); // A count looks at both ends.
     }
 
-    fn read(&mut self, range: &ArchivedRange) {
-        let limit = range.limit.to_native() as usize;
-        self.range(&range.key, &range.end, if limit == 0 { VISITS } else { VISITS.min(limit + 1) });
+    /// `next`: the key at which a read in a transaction continues.
+    fn read(&mut self, range: &ArchivedRange, next: Option<&[u8]>) {
+        let (limit, by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
+        let back = by_key && range.flags.to_native() & flag::DESCEND != 0;
+        // The scan passes over deleted keys, over those that a filter drops, and over those that are newer than its revision.
+        let deleted = &self.kv.store.deleted;
+        let upto = if range.end[..] == [0] { deleted.len() } else { deleted.rank(&range.end) };
+        let skips = upto.saturating_sub(deleted.rank(&range.key)) as usize;
+        let is_limited = limit > 0 && by_key && !range.filters() && range.revision == 0;
+        let records = if is_limited { VISITS.min(limit + 1 + skips) } else { VISITS };
+        self.range(part(&range.key, &range.end, back, next), back, records);
     }
 
-    fn lease(&mut self, lease: u64) {
-        let (start, kv) = (lease.to_be_bytes(), self.kv);
-        let attached = kv.store.tables[ATTACHED].ascend(Bound::Included(&start));
-        for (key, _) in
-            attached.take_while(|(key, _)| key.starts_with(&start)).take(self.spend(SLICE_DELETES))
-        {
+    fn step(&mut self, step: &ArchivedStep, next: Option<&[u8]>) {
+        match step {
+            ArchivedStep::Put(put) => self.key(&put.key),
+            ArchivedStep::Delete(delete) => {
+                self.range(part(&delete.key, &delete.end, false, next), false, VISITS)
+            }
+            ArchivedStep::Range(range) => self.read(range, next),
+            ArchivedStep::Node(_) => {}
+        }
+    }
+
+    /// So many keys of a lease, from the key `from` on.
+    fn lease(&mut self, lease: u64, from: &[u8], keys: usize) {
+        let (start, first, kv) = (lease.to_be_bytes(), attached(lease, from), self.kv);
+        let all = kv.store.tables[ATTACHED].ascend(Bound::Included(&first));
+        for (key, _) in all.take_while(|(key, _)| key.starts_with(&start)).take(self.spend(keys)) {
             self.key(&key.to_vec()[start.len()..]);
         }
     }
@@ -68,28 +92,48 @@ impl Wanting<'_> {
         }
     }
 
-    fn op(&mut self, op: &ArchivedOp) {
+    fn op(&mut self, op: &ArchivedOp, next: Option<&[u8]>) {
         match op {
             ArchivedOp::Put(put) => self.key(&put.key),
-            ArchivedOp::Delete(delete) => self.range(&delete.key, &delete.end, VISITS),
-            ArchivedOp::Revoke { lease } => self.lease(lease.to_native()),
+            ArchivedOp::Delete(delete) => {
+                self.range(part(&delete.key, &delete.end, false, next), false, VISITS)
+            }
+            ArchivedOp::Revoke { lease } => self.lease(lease.to_native(), &[], SLICE_DELETES),
             ArchivedOp::Grant(_) => {}
             ArchivedOp::Compact { .. } => self.is_exact = false,
             ArchivedOp::Txn(txn) => {
                 for node in txn.nodes.iter() {
-                    node.compares.iter().for_each(|compare| self.range(&compare.key, &compare.end, VISITS));
-                    let otherwise = node.otherwise.iter().filter(|_| !planted::is(Bug::WantThenOnly));
-                    for step in node.then.iter().chain(otherwise) {
-                        match step {
-                            ArchivedStep::Put(put) => self.key(&put.key),
-                            ArchivedStep::Delete(delete) => self.range(&delete.key, &delete.end, VISITS),
-                            ArchivedStep::Range(range) => self.read(range),
-                            ArchivedStep::Node(_) => {}
-                        }
+                    for compare in node.compares.iter() {
+                        self.range((&compare.key, &compare.end), false, VISITS + TXN_STEPS_MAX);
                     }
+                    let otherwise = node.otherwise.iter().filter(|_| !planted::is(Bug::WantThenOnly));
+                    node.then.iter().chain(otherwise).for_each(|step| self.step(step, None));
                 }
             }
         }
+    }
+
+    /// The next turn of a write. A write that comes later in the log gets too little named while another one is under way.
+    /// That only weakens the look-ahead, because each write is asked again before its own turn.
+    fn write(&mut self, all: &[ArchivedOp]) {
+        let run = self.kv.run.as_ref();
+        let mut rest = all.iter().skip(run.map_or(0, |run| run.op));
+        let (items, mut next) = run.map_or((&[][..], None), |run| run.rest());
+        match rest.next() {
+            Some(ArchivedOp::Txn(txn)) if !items.is_empty() => {
+                for item in items {
+                    if let Item::Step { node, then, at } = *item
+                        && let Some(node) = txn.nodes.get(node)
+                        && let Some(step) = (if then { &node.then } else { &node.otherwise }).get(at)
+                    {
+                        self.step(step, next.take());
+                    }
+                }
+            }
+            Some(op) => self.op(op, next),
+            None => {}
+        }
+        rest.for_each(|op| self.op(op, None));
     }
 }
 
@@ -99,14 +143,13 @@ impl Kv {
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: !self.auth.is_on() };
         let payload = command.payload;
         match command.envelope.kind {
-            ops::WRITE => {
-                Write::open(payload).iter().flat_map(|write| write.ops.iter()).for_each(|op| wanting.op(op))
-            }
+            ops::WRITE => Write::open(payload).into_iter().for_each(|write| wanting.write(&write.ops)),
             ops::UPDATE => Guarded::open(payload).into_iter().for_each(|update| wanting.key(update.put.key)),
-            ops::EXPIRE => {
-                payload.first_chunk().into_iter().for_each(|lease| wanting.lease(u64::from_le_bytes(*lease)))
-            }
-            ops::SLICE => wanting.freed(RECORDS),
+            ops::EXPIRE => payload
+                .first_chunk()
+                .into_iter()
+                .for_each(|lease| wanting.lease(u64::from_le_bytes(*lease), &[], SLICE_DELETES)),
+            ops::SLICE => wanting.freed(2 * VISITS),
             _ => return wanting.is_exact,
         }
         wanting.freed(2); // Every write frees a little.
@@ -116,8 +159,10 @@ impl Kv {
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: false };
         match Query::open(query.strip_prefix(&[ops::PICTURE]).unwrap_or(query)) {
-            Some(ArchivedQuery::Range(range)) => wanting.read(range),
-            Some(ArchivedQuery::Lease { lease, keys: true, .. }) => wanting.lease(lease.to_native()),
+            Some(ArchivedQuery::Range(range)) => wanting.read(range, None),
+            Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
+                wanting.lease(lease.to_native(), from, VISITS)
+            }
             // The newest version of a key is in the table, and not in the trail.
             Some(ArchivedQuery::History(history)) if history.revision > 0 => {
                 let first =

@@ -16,76 +16,11 @@ use super::ops::{
     BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef, TXN_STEPS_MAX, Write, flag, reply_flag,
 };
 use super::read::{ANSWER_BYTES, Gather};
-use super::rights::Leases;
+use super::run::{Item, Run, Sweep};
 use super::store::{ATTACHED, Before, NOW, Version, emit_deletion};
 use super::{Detail, SLICE_DELETES, SMALL_VISITS, VISITS};
 use crate::reply::{self, Status};
 use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
-
-/// The progress of an unfinished command.
-#[derive(Default)]
-pub(super) struct Run {
-    /// The index of the current operation.
-    pub op: usize,
-    /// The leases whose permission check is pending.
-    pub leases: Leases,
-    plan: Vec<Item>,
-    /// The index of the current item in `plan`.
-    at: usize,
-    /// The unfinished replies of transactions: their offsets, and whether their compares held.
-    pub open: Vec<(usize, bool)>,
-    sweep: Option<Sweep>,
-    /// Keys changed so far.
-    sub: u32,
-    /// Where the changes' group begins, if it has begun.
-    group: Option<usize>,
-    untold: bool,
-    /// The detail that watchers wanted when this revision changed its first key.
-    detail: Option<Detail>,
-    /// The revision before the command.
-    pub since: u64,
-}
-
-impl Run {
-    /// Resets the run for another operation and keeps its buffers.
-    fn anew(self, op: usize, since: u64) -> Run {
-        let Run { mut leases, mut plan, mut open, .. } = self;
-        leases.clear();
-        plan.clear();
-        open.clear();
-        Run { op, leases, plan, open, since, ..Run::default() }
-    }
-}
-
-enum Item {
-    /// Step `at` in one branch of a transaction's node.
-    Step {
-        node: usize,
-        then: bool,
-        at: usize,
-    },
-    Enter {
-        succeeded: bool,
-    },
-    Leave,
-    /// The operation itself is a deletion.
-    Delete,
-    /// Deletes all keys of a lease, then the lease.
-    Revoke {
-        lease: u64,
-    },
-}
-
-/// A step that takes several turns.
-struct Sweep {
-    /// Where its reply begins.
-    start: usize,
-    deleted: u64,
-    partial: bool,
-    gather: Option<Gather>,
-    /// The continuation key.
-    next: Option<Vec<u8>>,
-}
 
 impl Kv {
     pub(super) fn write(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {

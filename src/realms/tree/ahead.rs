@@ -1,6 +1,7 @@
 //! Prefetches the znodes that the next commands and queries will look up: from memory, or after a start from the disk. Nearly
 //! every record starts with its path.
 
+use quorate_state::table::Span;
 use quorate_state::{Command, Wants};
 
 use super::acl::Ids;
@@ -60,7 +61,13 @@ impl Tree {
         if matches!(code, Ok(op::GET_CHILDREN | op::GET_CHILDREN2)) {
             let [from, end] =
                 [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
-            self.store.tables[table::NODES].want_range(&from, Some(&end), NODES_AHEAD, wants);
+            // The listing's first slice is short. A longer one continues on a picture.
+            let nodes = &self.store.tables[table::NODES];
+            nodes.want_range(
+                Span { from: &from, end: Some(&end), back: false },
+                2 * nodes.visits(NODES_AHEAD),
+                wants,
+            );
         }
     }
 

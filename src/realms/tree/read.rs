@@ -87,7 +87,12 @@ impl Tree {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
         }
+        let withheld = mark.visits - self.store.tables[table::NODES].visits(mark.visits);
+        mark.visits -= withheld;
         let mut result = self.try_answer(query, mark, start, out);
+        if !matches!(result, Ok(Flow::Again)) {
+            mark.visits += withheld;
+        }
         if out.len() - start > ANSWER_MAX {
             result = Err(code::SYSTEM_ERROR.into());
         }

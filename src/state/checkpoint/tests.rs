@@ -6,6 +6,7 @@ use quorate_base::{Block, Rng};
 
 use super::*;
 use crate::snapshot::{Loaded, TRAIL};
+use crate::table::Span;
 use crate::trail::Turn;
 
 const STRIP: u64 = 4096;
@@ -288,8 +289,8 @@ fn wanted_leaves_need_no_blocking_read_and_counts_need_no_leaves() {
     let (table, all) = (&state.tables[0], missing.count());
     let mut wants = Vec::new();
     [10, 4_000].into_iter().for_each(|n| table.want(&key(n), &mut wants));
-    table.want_range(&key(1_000), Some(&key(1_300)), usize::MAX, &mut wants);
-    table.want_range(&key(2_000), None, 50, &mut wants);
+    table.want_range(Span { from: &key(1_000), end: Some(&key(1_300)), back: false }, usize::MAX, &mut wants);
+    table.want_range(Span { from: &key(2_000), end: None, back: false }, 50, &mut wants);
     for group in wants.into_iter().filter_map(|leaf| Group::of(vec![leaf])) {
         missing.bring(&group, &node.disk.bytes(group.span())).unwrap();
     }

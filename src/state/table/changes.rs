@@ -10,7 +10,7 @@ use quorate_base::planted::{self, Bug};
 
 use super::image::Image;
 use super::inner::{Children, Node};
-use super::leaf::{Leaf, Wants};
+use super::leaf::Leaf;
 use super::page::{Page, View};
 use super::{Table, fetch};
 
@@ -165,7 +165,7 @@ impl Table {
     pub(crate) fn collect(&mut self, mut each: impl FnMut(Image)) -> bool {
         let changes = &self.tray.changes;
         let Some(collecting) = &changes.collecting else { return true };
-        let (leaves, _, next) = self.node_from(&collecting.from);
+        let (leaves, next) = self.node_from(&collecting.from);
         let changed = || leaves.iter().filter(|leaf| leaf.generation > collecting.saved);
         changed().filter_map(Leaf::here).for_each(|page| fetch(page.as_ptr()));
         changed().filter(|leaf| changes.is_owed(leaf)).for_each(|leaf| each(Image(leaf.page().clone())));
@@ -183,36 +183,18 @@ impl Table {
         (View(page).count() > 0 && View(page).key(0) == *key).then(|| Image(page.clone()))
     }
 
-    /// Names the leaf of `key`, if it is away.
-    pub fn want(&self, key: &[u8], wants: &mut Wants) {
-        self.want_range(key, Some(key), 0, wants);
-    }
-
-    /// Names the away leaves that a scan from `from` visits until it has passed `end`, or has seen `records` records.
-    pub fn want_range(&self, from: &[u8], end: Option<&[u8]>, records: usize, wants: &mut Wants) {
-        let (mut from, mut seen) = (Some(from), None);
-        while let Some(key) = from {
-            let (leaves, upper, _) = self.node_from(key);
-            leaves[0].want(wants);
-            // The scan may begin behind all records of the first leaf.
-            let count = seen.map_or(0, |seen| seen + leaves[0].records());
-            seen = Some(count);
-            from = upper.filter(|upper| count < records && end.is_none_or(|end| *upper <= end));
-        }
-    }
-
-    /// The leaves of one inner node, from the one that holds `key` on; the upper bound of that leaf; and that of the node.
+    /// The leaves of one inner node, from the one that holds `key` on; and the upper bound of that node.
     #[inline]
-    fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>, Option<&[u8]>) {
+    fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
-            Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None, None),
+            Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,
         };
         let mut upper = None;
         loop {
             let at = node.find(key);
             match &node.children {
-                Children::Leaves(leaves) => return (&leaves[at..], node.upper(at).or(upper), upper),
+                Children::Leaves(leaves) => return (&leaves[at..], upper),
                 Children::Inners(inners) => (upper, node) = (node.upper(at).or(upper), &inners[at]),
             }
         }
@@ -220,7 +202,8 @@ impl Table {
 
     /// Once all leaves have arrived: makes the inner node above `key` hold their pages directly. Returns the next node's key.
     pub(crate) fn settle_from(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        let next = self.node_from(key).2.map(<[u8]>::to_vec);
+        let next = self.node_from(key).1.map(<[u8]>::to_vec);
+        self.may_be_away = next.is_some();
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => {
                 leaf.settle();

@@ -153,7 +153,8 @@ impl Skeleton {
     pub fn finish(mut self, bytes: u64, digest: u128, notes: Option<Table>) -> Table {
         self.seal();
         let (root, notes) = (root_over(self.nodes), notes.map(Box::new));
-        let mut table = Table { root, count: self.count, bytes, digest, notes, ..Table::default() };
+        let mut table =
+            Table { root, count: self.count, bytes, digest, notes, may_be_away: true, ..Table::default() };
         table.lower();
         table
     }

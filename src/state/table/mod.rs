@@ -23,6 +23,7 @@ mod page;
 #[cfg(test)]
 mod tests;
 mod tray;
+mod wants;
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -44,6 +45,7 @@ pub use page::Key;
 use page::{Put, View};
 use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
+pub use wants::Span;
 
 /// The longest key, in bytes. Realms refuse longer ones before they get here.
 pub const KEY_MAX: usize = 32 * 1024;
@@ -64,6 +66,8 @@ pub struct Table {
     /// The paths found by the last `foresee`.
     ahead: Option<Box<Ahead>>,
     notes: Option<Box<Table>>,
+    /// The table was opened from a checkpoint, and some of its leaves may still be on disk.
+    may_be_away: bool,
 }
 
 /// A record's contribution to the digest.
@@ -113,6 +117,7 @@ impl Table {
             tray: Tray::default(),
             ahead: None,
             notes: None,
+            may_be_away: false,
         }
     }
 
@@ -359,6 +364,7 @@ impl Table {
             tray,
             ahead: None,
             notes: None,
+            may_be_away: self.may_be_away,
         }
     }
 

@@ -46,7 +46,7 @@ impl Session {
         match std::mem::replace(pass, HistoryPass::Nothing) {
             HistoryPass::Hash(mut hash, revision) => {
                 let add = |past: &Past<'_>| hash.add(&change_of(past), || picture.is_newest(past, revision));
-                if !picture.walk(walk, &mut { CHANGES_PER_TURN }, add) {
+                if !picture.walk(walk, &mut picture.visits(CHANGES_PER_TURN), add) {
                     *pass = HistoryPass::Hash(hash, revision);
                     return false;
                 }
@@ -71,7 +71,7 @@ impl Session {
                     change.put_key(&mut key);
                     plan.put(&key, change.value_len());
                 };
-                if !picture.walk(walk, &mut { CHANGES_PER_TURN }, put) {
+                if !picture.walk(walk, &mut picture.visits(CHANGES_PER_TURN), put) {
                     *pass = HistoryPass::Plan(export, plan);
                     return false;
                 }
@@ -103,7 +103,7 @@ impl Session {
             writer.bucket(records::KEY);
         }
         let (mut key, mut value) = (Vec::new(), Vec::new());
-        let is_last = work.picture.walk(&mut work.walk, &mut { CHANGES_PER_TURN }, |past| {
+        let is_last = work.picture.walk(&mut work.walk, &mut work.picture.visits(CHANGES_PER_TURN), |past| {
             let change = change_of(past);
             key.clear();
             value.clear();

@@ -112,7 +112,7 @@ impl RangeScan {
         let (counts_only, writes) = (self.options.counts_only(), self.pass == Pass::Write);
         let (mut count, mut shown, mut more, mut bytes) = (self.count, self.shown, self.more, 0);
         // `full` is where the output filled up. From `rest` on, records are only counted.
-        let (mut full, mut rest, mut visits) = (None, None, RECORDS_PER_TURN);
+        let (mut full, mut rest, mut visits) = (None, None, picture.visits(RECORDS_PER_TURN));
         let (back, filters) = (self.bounds.flags & flag::DESCEND != 0, self.bounds.filters());
         let range = part(&self.key, &self.end, back, self.next.as_deref());
         let mut next = picture.scan(range, &self.bounds, &mut visits, |record, passes| {

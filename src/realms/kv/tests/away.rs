@@ -1,0 +1,182 @@
+//! Searches for commands and queries that read many leaves which they have not named. Each such read blocks the apply stage.
+
+use std::sync::Arc;
+
+use quorate_base::Block;
+use quorate_state::checkpoint::{
+    self, Damaged, Fetch, Group, Home, Ledger, Missing, Note, Opening, PartId, Parts, Writing,
+};
+use quorate_state::snapshot::Loaded;
+
+use super::*;
+
+const STRIP: u64 = 4096;
+const KEYS_COUNT: u64 = 6_000;
+const LEASE: u64 = 7;
+/// A scan may look into the leaf behind its end.
+const BLOCKING_MAX: u64 = 8;
+
+struct Keys(Table);
+
+impl Parts for Keys {
+    fn tables(&self) -> Vec<(PartId, Option<Note>)> {
+        vec![([0, 0], Some(|_, _| None))]
+    }
+    fn table(&mut self, _: PartId) -> &mut Table {
+        &mut self.0
+    }
+    fn trails(&self) -> Vec<(PartId, &Trail)> {
+        Vec::new()
+    }
+    fn is_busy(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Clone)]
+struct Stream(Arc<Vec<u8>>);
+
+impl Stream {
+    fn bytes(&self, (at, len): (u64, usize)) -> &[u8] {
+        &self.0[at as usize..][..len]
+    }
+}
+
+impl Fetch for Stream {
+    fn read(&self, home: Home) -> Vec<u8> {
+        self.bytes((home.at, home.len as usize)).to_vec()
+    }
+    fn give_up(&self, _: &Damaged) {}
+}
+
+/// A realm with one key in each leaf, and all of these leaves on disk.
+struct Started {
+    kv: Kv,
+    missing: Missing,
+    stream: Stream,
+}
+
+fn key(n: u64) -> Vec<u8> {
+    format!("k{n:05}").into_bytes()
+}
+
+impl Started {
+    fn new() -> Started {
+        let mut kv = Kv::new();
+        let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
+        let put =
+            |n| Op::Put(Put { key: key(n), value: vec![1; 1_100], lease: n % 2 * LEASE, ..Put::default() });
+        for op in [grant].into_iter().chain((0..KEYS_COUNT).map(put)) {
+            apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
+        }
+        let (mut keys, mut ledger) = (Keys(std::mem::take(&mut kv.store.tables[KEYS])), Ledger::new(STRIP));
+        let (mut writing, mut stream) = (Writing::begin(&mut ledger, &mut keys, u64::MAX), Vec::new());
+        let (manifest, strips) = loop {
+            match writing.step(&mut ledger, &mut keys) {
+                checkpoint::Step::Strip(_, block) => stream.extend_from_slice(&block),
+                checkpoint::Step::Done { manifest, strips } => break (manifest, strips),
+                _ => {}
+            }
+        };
+        let stream = Stream(stream.into());
+        let mut opening =
+            Opening::new(&manifest, STRIP, strips.into_iter(), true, Some(Box::new(stream.clone()))).unwrap();
+        while !opening.is_ready() {
+            match opening.next_job() {
+                Some(job) => opening.take(&job, Block::copy_of(stream.bytes(job.span()))).unwrap(),
+                None if opening.has_work() => opening.work().unwrap(),
+                None => {}
+            }
+        }
+        let mut opened = opening.finish().unwrap();
+        let Some((_, _, Loaded::Table(table))) = opened.parts.pop() else { panic!("a table was saved") };
+        kv.store.tables[KEYS] = table;
+        Started { kv, missing: opened.missing, stream }
+    }
+
+    /// Brings in the leaves that `name` lists, and then runs one turn.
+    fn turn<R>(&mut self, what: &str, name: impl Fn(&Kv, &mut Wants), run: impl FnOnce(&mut Kv) -> R) -> R {
+        let mut wants = Wants::new();
+        name(&self.kv, &mut wants);
+        for group in wants.into_iter().filter_map(|leaf| Group::of(vec![leaf])) {
+            self.missing.bring(&group, self.stream.bytes(group.span())).unwrap();
+        }
+        let before = self.missing.blocking_reads();
+        let result = run(&mut self.kv);
+        let blocking = self.missing.blocking_reads() - before;
+        assert!(blocking <= BLOCKING_MAX, "{blocking} blocking reads in one turn of {what}");
+        result
+    }
+}
+
+fn bounds(rng: &mut Rng) -> (Vec<u8>, Vec<u8>) {
+    let from = rng.below(KEYS_COUNT / 2);
+    let end = from + *rng.pick(&[3, 400, 2_500, 2_500]);
+    (key(from), if rng.chance(0.2) { vec![0] } else { key(end) })
+}
+
+fn range(rng: &mut Rng) -> Range {
+    let ((key, end), limit) = (bounds(rng), *rng.pick(&[0, 0, 10, 500]));
+    let flags = flag::KEYS_ONLY | *rng.pick(&[0, flag::DESCEND, flag::COUNT, flag::DESCEND | flag::COUNT]);
+    let (sort, min_mod) = (*rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]), *rng.pick(&[0, 0, KEYS_COUNT]));
+    Range { key, end, limit, flags, sort, min_mod, ..Range::default() }
+}
+
+fn delete(rng: &mut Rng) -> Delete {
+    let (key, end) = bounds(rng);
+    Delete { key, end, flags: 0 }
+}
+
+fn op(rng: &mut Rng) -> Op {
+    match rng.below(6) {
+        0 => Op::Delete(delete(rng)),
+        1 => Op::Revoke { lease: LEASE },
+        _ => {
+            let (key, end) = bounds(rng);
+            let compare = Compare { key, end, must_be: Must::Greater, target: Target::Version(0) };
+            let step = |_| if rng.chance(0.7) { Step::Range(range(rng)) } else { Step::Delete(delete(rng)) };
+            let then = (0..3).map(step).collect();
+            let compares = rng.chance(0.4).then_some(compare).into_iter().collect();
+            Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] })
+        }
+    }
+}
+
+#[test]
+fn every_turn_of_a_long_command_names_its_leaves() {
+    for seed in 0..100 {
+        let (mut node, op) = (Started::new(), op(&mut Rng::new(seed)));
+        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
+        let (what, payload, mut effects) = (format!("{op:?}"), op.encode(), Effects::default());
+        let command = Command { envelope, payload: &payload };
+        let name = |kv: &Kv, wants: &mut Wants| _ = kv.wants(&command, wants);
+        while node.turn(&what, name, |kv| kv.apply(&Stamp::default(), &command, &mut effects)) == Flow::Again
+        {
+        }
+    }
+}
+
+#[test]
+fn a_query_names_its_leaves() {
+    for seed in 0..40 {
+        let (mut node, mut rng) = (Started::new(), Rng::new(seed));
+        let lease = Query::Lease { lease: LEASE, keys: true, from: key(2_000) };
+        let query = if seed == 0 { lease } else { Query::Range(range(&mut rng)) };
+        let (what, query) = (format!("{query:?}"), query.encode());
+        node.turn(&what, |kv, wants| kv.query_wants(&query, wants), |kv| kv.read(&query, &mut Vec::new()));
+    }
+}
+
+#[test]
+fn a_picture_is_scanned_in_short_slices_until_all_leaves_are_in_memory() {
+    let Started { mut kv, mut missing, stream } = Started::new();
+    assert!(kv.picture().visits(VISITS) < VISITS / 10);
+    while missing.sort() {}
+    while let Some(group) = missing.next_group() {
+        missing.bring(&group, stream.bytes(group.span())).unwrap();
+    }
+    let mut keys = Keys(std::mem::take(&mut kv.store.tables[KEYS]));
+    while !missing.settle(&mut keys) {}
+    kv.store.tables[KEYS] = keys.0;
+    assert_eq!(kv.picture().visits(VISITS), VISITS);
+}
