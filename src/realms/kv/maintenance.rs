@@ -12,6 +12,7 @@ use super::ageing::Ageing;
 use super::auth::ITSELF;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
+use crate::machine::CHECKPOINT_LEVEL;
 use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
@@ -212,7 +213,9 @@ impl Kv {
         if is_full && self.maintenance.raise(Alarm { kind: alarm::NO_SPACE, member }) {
             self.keep_maintenance();
         }
-        let is_over_budget = keep == Keep::Budget && self.store.history_bytes() >= self.budget;
+        // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them.
+        let can_shrink = self.store.compacted < self.store.revision || self.level < CHECKPOINT_LEVEL;
+        let is_over_budget = keep == Keep::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has(alarm::NO_SPACE) {
             return Err(Status::NoSpace);
         }

@@ -143,3 +143,29 @@ fn one_downgrade_is_under_way_at_a_time() {
     assert_eq!([ask(6, true), ask(6, false)], [Status::Downgrading; 2]);
     assert_eq!([ask(0, false), ask(0, false), ask(6, true)], [Status::Ok; 3]);
 }
+
+/// Regression: after one deletion of more data than the history's budget, every put was refused for good.
+#[test]
+fn writes_return_after_a_deletion_that_exceeds_the_budget() {
+    let mut kv = Kv::new();
+    let run = |kv: &mut Kv, kind, payload: &[u8]| {
+        let at = Stamp { level: crate::machine::FEATURE, ..Stamp::default() };
+        let envelope = Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() };
+        let mut effects = Effects::of(true);
+        while kv.apply(&at, &Command { envelope, payload }, &mut effects) == Flow::Again {}
+        Reply::take(&mut &effects.reply[..]).unwrap().status
+    };
+    (0..200).for_each(|n| _ = run(&mut kv, WRITE, &put([n], vec![0; 1_000]).encode()));
+    run(&mut kv, BUDGET, &100_000u64.to_le_bytes());
+    run(&mut kv, WRITE, &Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }).encode());
+    assert_eq!(run(&mut kv, WRITE, &put("a", "b").encode()), Status::NoSpace);
+    for _ in 0..2 {
+        while kv.next_due() == Nanos(0) {
+            let mut due = Vec::new();
+            kv.due(Nanos(0), 10, &mut due);
+            due.into_iter().for_each(|(kind, payload)| _ = run(&mut kv, kind, &payload));
+        }
+        assert_eq!(run(&mut kv, WRITE, &put("a", "b").encode()), Status::Ok);
+    }
+    assert!(kv.history_bytes().0 < 1_000, "{:?}", kv.history_bytes());
+}
