@@ -255,6 +255,9 @@ impl Replica {
         install.stage = Stage::Restarting;
         if self.log.continues(&base) {
             // Batches above it that are durable were acknowledged, so they stay.
+            if self.log.may_hide_config(base.index) {
+                self.log.adopt_config(install.config_at, install.config.clone());
+            }
             self.install = None;
             self.counts.installs += 1;
             self.regain_state();

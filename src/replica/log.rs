@@ -328,13 +328,31 @@ impl Log {
         self.mend(index);
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");
         slot.head = Some(*batch.head());
-        // If the superblock named a later configuration, that one is committed, and with it all earlier ones, which are
-        // no longer needed.
-        let counts = index > self.configs[0].0 && !self.configs.iter().any(|&(at, _)| at == index);
-        if batch.has(quorate_journal::flag::CONFIG) && counts {
+        if batch.has(quorate_journal::flag::CONFIG) && self.lacks_config(index) {
             self.configs.push((index, crate::member::config_of(batch)));
             self.configs.sort_by_key(|&(at, _)| at);
         }
+    }
+
+    /// Whether a configuration at this index would be news. If the superblock named a later one, that one is committed, and with
+    /// it all earlier ones, which are no longer needed.
+    fn lacks_config(&self, index: Index) -> bool {
+        index > self.configs[0].0 && !self.configs.iter().any(|&(at, _)| at == index)
+    }
+
+    /// Takes the committed configuration that a peer has named with a snapshot. It replaces all earlier ones.
+    pub fn adopt_config(&mut self, index: Index, config: Membership) {
+        if self.lacks_config(index) {
+            self.configs.retain(|&(at, _)| at > index);
+            self.configs.insert(0, (index, config));
+        }
+    }
+
+    /// Whether a lost batch up to this index may have changed the members. A snapshot does not hold the configuration.
+    pub fn may_hide_config(&self, upto: Index) -> bool {
+        let may_be =
+            |index| self.head(index).is_none_or(|head| head.flags & quorate_journal::flag::CONFIG != 0);
+        self.unknown.range(..=upto).any(|&index| may_be(index) && self.lacks_config(index))
     }
 
     /// The last entry that this node claims in elections. An unknown slot counts as held.

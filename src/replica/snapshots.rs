@@ -166,7 +166,8 @@ impl Replica {
         let fits = |index: Index| {
             index <= upto && (index.0 <= spare || lost <= index) && index <= self.applied && decided(index)
         };
-        let base = self.snapshots.newest(|base| fits(base.index))?;
+        // A lost change of members has to come from a peer, as the batch or with the offer of a snapshot.
+        let base = self.snapshots.newest(|base| fits(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }
 
@@ -233,7 +234,8 @@ impl Replica {
     pub(super) fn on_need(&mut self, now: Nanos, from: NodeId, epoch: Epoch, above: Index) {
         if self.leader().is_none() {
             let safe = self.retention.recyclable().max(self.log.base().index);
-            let fits = |own: &Base| own.index <= safe && own.index > above;
+            let fits =
+                |own: &Base| own.index <= safe && own.index > above && !self.log.may_hide_config(own.index);
             if let Some(base) = self.snapshots.newest(fits) {
                 self.offer(from, base);
             }

@@ -57,6 +57,32 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     taker.on_message(Nanos(3), FIRST, Msg::Part { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
+/// Seed 52003770: the lost batch had added a member, and the node went on without it.
+#[test]
+fn a_lost_batch_that_may_have_changed_the_members_is_not_skipped_without_a_peer() {
+    let with_snapshot = |heads_lost: &[u64], bodies_lost: &[u64]| {
+        let (mut node, _) = damaged(heads_lost, bodies_lost);
+        let base = base_at(&node, 6);
+        node.on_snapshot(Nanos(1), base);
+        node.retention.on_leader_report(base.index, base.index);
+        node.applied = base.index;
+        (node, base)
+    };
+    let (node, base) = with_snapshot(&[], &[3]);
+    assert_eq!(node.next_base(0, false), Some(base), "the head shows that it was an ordinary batch");
+    let (mut node, base) = with_snapshot(&[3], &[]);
+    assert_eq!(node.next_base(0, false), None);
+
+    let (epoch, config) = (Epoch(1), Membership::of_voters(4));
+    let offer =
+        Msg::Offer { epoch, leads: true, base, length: 8, config: config.clone(), config_at: Index(3) };
+    node.on_message(Nanos(2), FIRST, offer);
+    node.on_message(Nanos(3), FIRST, Msg::Part { epoch, index: base.index, offset: 0, bytes: vec![0; 8] });
+    assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
+    node.on_loaded(Nanos(5), base);
+    assert_eq!((node.log().base(), node.config()), (base, &config));
+}
+
 #[test]
 #[should_panic(expected = "no other member has an intact copy")]
 fn the_loss_of_every_snapshot_is_reported() {
