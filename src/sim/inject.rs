@@ -238,8 +238,13 @@ impl World {
                     && let Some(image) = disk.platter_mut().get_mut(&file)
                     && let Some(place) = image.get_mut(page * PAGE..(page + 1) * PAGE)
                 {
+                    let changes = *place != old;
                     place.copy_from_slice(&old);
                     disk.misdeeds.flipped += 1;
+                    if changes {
+                        disk.struck.insert(file);
+                        self.say(|| format!("  {file}, page {page} of node {node} has its old bytes again"));
+                    }
                 }
             }
         }

@@ -299,7 +299,10 @@ impl Store {
     ) {
         let (life, strip) = match step {
             Step::Write(life, strip) | Step::Check(life, strip) => (life, strip),
-            Step::Gather(id, part) => return self.on_gathered(id, part, result.ok().flatten()),
+            Step::Gather(id, part) => {
+                let read = result.inspect_err(|fault| tracing::warn!("{fault}"));
+                return self.on_gathered(id, part, read.ok().flatten());
+            }
             Step::Scrub(strip) => return self.on_scrubbed(strip, result.ok().flatten()),
             Step::Release => return self.on_released(result.err()),
             Step::Create(nth) => {

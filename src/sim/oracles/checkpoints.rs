@@ -31,10 +31,13 @@ impl Oracles {
         {
             return Ok(());
         }
-        // With two files for an index, one may be a damaged root that the other replaces.
+        // With two files for an index, one may be a damaged root that the other replaces. Pages that return to their old bytes
+        // can add up to an intact root that was removed long ago.
+        let is_struck =
+            |index| [File::Snapshot(index), File::Twin(index)].iter().any(|file| disk.struck.contains(file));
         let root_at =
             |index| match [File::Snapshot(index), File::Twin(index)].map(|file| disk.platter().get(&file)) {
-                [Some(image), None] | [None, Some(image)] => root_in(image),
+                [Some(image), None] | [None, Some(image)] if !is_struck(index) => root_in(image),
                 _ => None,
             };
         for root in replica.snapshots().iter().filter_map(|base| root_at(base.index)) {
