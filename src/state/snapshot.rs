@@ -58,6 +58,7 @@ pub enum Part {
 }
 
 /// A part of a snapshot that was loaded.
+#[allow(clippy::large_enum_variant, reason = "a state has only a few parts, and each is moved once")]
 pub enum Loaded {
     Table(Table),
     Trail(Trail),
