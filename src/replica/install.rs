@@ -279,7 +279,8 @@ impl Replica {
     /// machine may be at fault.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, why: &str) {
         let others = self.config().voters().any(|member| member.id != self.options.me);
-        if !others && self.install.is_none() {
+        // A new member knows no voters until its log reaches a configuration. Their leader will contact it.
+        if !others && !self.config().members().is_empty() && self.install.is_none() {
             self.out.push(Effect::Halt(format!(
                 "{why}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \
                  restore a backup"
