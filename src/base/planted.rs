@@ -273,6 +273,22 @@ bugs! {
     KeepOldCount = "keep-old-count",
     /// Checkpoint: a table's digest starts from zero after a load.
     DigestAnew = "digest-anew",
+    /// Memory: a changed leaf is evicted.
+    EvictChanged = "evict-changed",
+    /// Memory: a leaf that a command waits for may be evicted, and the command runs nevertheless.
+    EvictWanted = "evict-wanted",
+    /// Memory: a picture does not hold the strips of its checkpoint.
+    PictureHoldsNothing = "picture-holds-nothing",
+    /// Repair: a leaf that was read is not compared with its check.
+    SkipLeafCheck = "skip-leaf-check",
+    /// Repair: a peer's leaf is compared with the check that the peer has computed, not with the one in the index.
+    CheckFromLeaf = "check-from-leaf",
+    /// Repair: a peer's current records are taken, although they may have changed.
+    TakeLaterRecords = "take-later-records",
+    /// Difference: a removed leaf does not count as a change of its neighbour.
+    RemoveWithoutTrace = "remove-without-trace",
+    /// Difference: a member counts as having a peer's checkpoint before all of it is durable.
+    ReceivedBeforeDurable = "received-before-durable",
     /// Machine: the stored result of a request depends on whether its client waits on this node.
     ResultByWaiter = "result-by-waiter",
     /// Core: each result loaded from a snapshot is stored in the slot of the next request.

@@ -269,17 +269,19 @@ pub trait Media {
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault>;
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault>;
     fn remove(&mut self, file: File) -> Result<(), DiskFault>;
-    /// With a reader, a node may serve before its whole checkpoint is in memory.
+    /// With a reader, a node may leave parts of its state on disk.
     fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
         None
     }
 }
 
-/// Blocking reads of page files, for the rare leaf that is needed before it was requested. Any thread may call it.
+/// Blocking reads of page files, for long reads and for the rare leaf that was not requested in time. Any thread may call it.
 pub trait PageReader: Send + Sync {
     /// Fills `into`, which must be whole pages.
     fn read(&self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault>;
-    /// A page is damaged, but the state is in use already. Starts the node again, without a reader: it then reads the whole
+    /// Whether this process has to check its whole checkpoint before it serves.
+    fn is_suspect(&self) -> bool;
+    /// A page is damaged, but the state is in use already. Starts the node again, as a suspect: it then reads the whole
     /// checkpoint first, and can fall back to an older one or to a peer. If this call returns, the caller must stop the node.
     fn start_over(&self, why: &str);
 }

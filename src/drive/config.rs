@@ -43,6 +43,9 @@ keys! {
         /// Space that the data directory may take, log and snapshots together, such as 20G; writes that add data are refused
         /// before a majority would need more [default: the space of its file system]
         pub disk: Size,
+        /// Memory that the process may take, such as 8G; keys and znodes that were not used lately stay on disk beyond that
+        /// [default: four fifths of the machine's memory, or of the container's limit]
+        pub memory: Size,
         /// The cluster's name: 32 hexadecimal digits, drawn at random once and the same on every node. A cluster of one node
         /// draws its own.
         pub cluster: String,
@@ -122,6 +125,8 @@ pub struct Config {
     pub data: PathBuf,
     /// Bytes that the data directory may take; `None`: the space of its file system.
     pub disk: Option<u64>,
+    /// Bytes that the process may take; `None`: `budget::default`.
+    pub memory: Option<u64>,
     pub cluster: Option<ClusterId>,
     /// With their peer addresses: host name or IP address, and port.
     pub members: Vec<(NodeId, String)>,
@@ -289,6 +294,9 @@ impl Args {
         if self.connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
             return Err(bad("connections", format!("from 1 to {CONNECTIONS_MAX}")));
         }
+        if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::LEAST) {
+            return Err(bad("memory", format!("at least {}M", crate::budget::LEAST >> 20)));
+        }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let patience = self.patience_ms.unwrap_or(900);
         if heartbeat == 0 || patience < 3 * heartbeat {
@@ -304,6 +312,7 @@ impl Args {
             node: NodeId(node),
             data,
             disk: self.disk.map(|Size(bytes)| bytes),
+            memory: self.memory.map(|Size(bytes)| bytes),
             cluster,
             members,
             learners: Vec::new(),

@@ -7,6 +7,7 @@
 
 pub mod admin;
 mod bell;
+pub mod budget;
 mod clock;
 pub mod config;
 #[cfg(test)]

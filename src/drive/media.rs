@@ -72,7 +72,7 @@ impl Media for Files {
     }
 
     fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
-        std::env::var_os(LOAD_ALL).is_none().then(|| self.dir.clone() as Arc<dyn PageReader>)
+        Some(self.dir.clone())
     }
 }
 
@@ -84,6 +84,10 @@ impl PageReader for Dir {
         self.open_file(file)
             .and_then(|open| open.read_exact_at(into, offset))
             .map_err(|e| fault("read", file, offset, e))
+    }
+
+    fn is_suspect(&self) -> bool {
+        std::env::var_os(LOAD_ALL).is_some()
     }
 
     /// The process keeps its id, so a supervisor notices nothing. To its peers and its disk, this is a crash.

@@ -90,12 +90,18 @@ pub fn watch(config: &Config, params: Params, volume: Arc<Volume>) -> io::Result
         volume.bound.set(bound);
         volume.taken.set(taken);
         volume.state.set(Room::state_within(bound, &params));
+        volume.state_alone.set(Room::state_alone(
+            bound,
+            &params,
+            volume.checkpoints.memory_budget_bytes.read(),
+        ));
     };
     look();
     std::thread::Builder::new().name("room".into()).spawn(move || {
         loop {
             std::thread::sleep(AGAIN);
             look();
+            crate::budget::age();
         }
     })?;
     Ok(())

@@ -31,7 +31,9 @@ use crate::keys::KeyRing;
 use crate::names::Resolver;
 use crate::reload::{self, Reloader};
 use crate::start::StartError;
-use crate::{Dir, Doorbell, Files, Setup, Threads, admin, clock, keep_out, memory, room, sources, start};
+use crate::{
+    Dir, Doorbell, Files, Setup, Threads, admin, budget, clock, keep_out, memory, room, sources, start,
+};
 
 /// The configuration's file, and a function that reads from it who may do what at the admin door.
 pub struct Reread {
@@ -67,6 +69,8 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     (tuning.timing.heartbeat, tuning.timing.patience) = (config.heartbeat, config.patience);
     tuning.timing.lease = config.lease_reads;
     tuning.kv_compacts = config.kv_compacts.then_some(u64::MAX);
+    let memory = config.memory.unwrap_or_else(budget::default);
+    budget::apply(memory, &mut tuning);
     let loops = &config.loops;
     let bells = loops.iter().map(|_| Doorbell::new()).collect::<Result<Vec<_>, _>>();
     let bells = bells.map_err(StartError::Thread)?;
@@ -94,6 +98,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     if config.by_host.is_some() {
         core.peers.know_by_host();
     }
+    core.order.volume().checkpoints.memory_budget_bytes.set(memory);
     room::watch(&config, params, core.order.volume()).map_err(StartError::Thread)?;
     let replica = core.order.replica();
     let (me, boot) = (replica.me(), replica.boot());

@@ -10,8 +10,6 @@
 //! strip  0 number u64 | 8 hash u64 | 16 place u32
 //! ```
 //! The head has the magic and the checksum of a snapshot's first chunk. So an older build reports a newer format, not damage.
-//!
-//! A peer receives a checkpoint as its *image*: the root, zeros up to a multiple of the strip size, and the strips in order.
 
 use quorate_base::ports::File;
 use quorate_base::{Block, BlockMut, Index, PAGE, sum};
@@ -20,7 +18,7 @@ use crate::Params;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// The number of this format among those of snapshot files.
-pub const VERSION: u16 = 5;
+pub const VERSION: u16 = 6;
 const HEAD: usize = 40;
 const STRIP: usize = 20;
 
@@ -129,54 +127,25 @@ impl Root {
         HEAD + STRIP * self.strips.len() + self.manifest.len()
     }
 
-    /// Where the first strip begins in the image.
-    fn strips_at(&self) -> u64 {
-        (self.length() as u64).next_multiple_of(self.strip_bytes)
-    }
-
-    pub fn image_length(&self) -> u64 {
-        Root::image_length_of(self.strip_bytes, self.strips.len(), self.manifest.len())
-    }
-
-    /// The length of the image of a root with so many strips, and a manifest of this length.
-    pub fn image_length_of(strip_bytes: u64, strips: usize, manifest: usize) -> u64 {
-        ((HEAD + STRIP * strips + manifest) as u64).next_multiple_of(strip_bytes)
-            + strips as u64 * strip_bytes
-    }
-
-    /// The part of a range of the image that precedes the strips.
-    pub fn front(&self, offset: u64, len: usize) -> Vec<u8> {
-        let len = len.min(self.strips_at().saturating_sub(offset) as usize);
-        if len == 0 {
-            return Vec::new();
-        }
-        let mut bytes = self.encode().get(offset as usize..).unwrap_or_default().to_vec();
-        bytes.resize(len, 0);
-        bytes
+    /// The size of its strips.
+    pub fn bytes(&self) -> u64 {
+        self.strips.len() as u64 * self.strip_bytes
     }
 
     pub fn strip(&self, number: u64) -> Option<Strip> {
         self.strips.binary_search_by_key(&number, |strip| strip.number).ok().map(|at| self.strips[at])
     }
 
-    /// Converts a position in the stream to an offset in the image. The strips of one leaf are adjacent in both.
-    pub fn in_image(&self, at: u64) -> Option<u64> {
-        let nth = self.strips.binary_search_by_key(&(at / self.strip_bytes), |strip| strip.number).ok()?;
-        Some(self.strips_at() + nth as u64 * self.strip_bytes + at % self.strip_bytes)
-    }
-
-    /// The parts of a range of the image that lie in strips. `None` if the range ends beyond the image.
-    pub fn extents(&self, offset: u64, len: usize) -> Option<Vec<Extent>> {
-        let (first, size) = (self.strips_at(), self.strip_bytes);
-        let (mut at, end) = (offset.max(first), offset + len as u64);
-        let mut extents = Vec::new();
+    /// The places of a range of the stream. `None` if the root does not list all of its strips.
+    pub fn extents(&self, mut at: u64, len: usize) -> Option<Vec<Extent>> {
+        let (size, end, mut extents) = (self.strip_bytes, at + len as u64, Vec::new());
         while at < end {
-            let (strip, within) = (*self.strips.get(((at - first) / size) as usize)?, at % size);
+            let (strip, within) = (self.strip(at / size)?, at % size);
             let len = (size - within).min(end - at) as usize;
             let (file, start) = locate(strip.place, size);
             let skip = within as usize % PAGE;
             let (offset, pages) = (start + within - skip as u64, (skip + len).next_multiple_of(PAGE));
-            extents.push(Extent { strip, file, offset, pages, skip, len });
+            extents.push(Extent { file, offset, pages, skip, len });
             at += len as u64;
         }
         Some(extents)
@@ -186,7 +155,6 @@ impl Root {
 /// A read of whole pages from one strip, and the part of them that is wanted.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent {
-    pub strip: Strip,
     pub file: File,
     pub offset: u64,
     /// The length of the read, in bytes.
@@ -219,12 +187,10 @@ mod tests {
     #[test]
     fn a_range_across_two_strips_is_read_from_both_places() {
         let root = root();
-        let offset = root.in_image(4 * 8192 - 100).unwrap();
-        let found = root.extents(offset, 4300).unwrap();
+        let found = root.extents(4 * 8192 - 100, 4300).unwrap();
         let found: Vec<_> = found.iter().map(|e| (e.file, e.offset, e.pages, e.skip, e.len)).collect();
         let file = File::Pages(0);
         assert_eq!(found, [(file, 70 * 8192 + 4096, 4096, 3996, 100), (file, 2 * 8192, 8192, 0, 4200)]);
-        assert_eq!(root.in_image(5 * 8192), None);
-        assert!(root.extents(root.image_length() - 1, 2).is_none());
+        assert!(root.extents(5 * 8192 - 1, 2).is_none());
     }
 }

@@ -1,8 +1,11 @@
 //! The messages between the order stage and the store.
 
+use std::sync::Arc;
+
 use quorate_base::ports::DiskFault;
 use quorate_base::{Block, BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
 
+use crate::pages::{Root, Strip};
 use crate::{Batch, BatchHead};
 
 /// Requests from order to store.
@@ -83,6 +86,8 @@ pub enum StoreIn {
         index: Index,
         whole: u64,
         allowance: Option<u64>,
+        /// The checkpoint whose strips it may list, too.
+        on: Option<Arc<Root>>,
     },
     /// The next strip of that checkpoint.
     Strip {
@@ -96,16 +101,19 @@ pub enum StoreIn {
         strips: Vec<u64>,
         manifest: Vec<u8>,
     },
-    /// Read a range of the stream of the checkpoint that was kept last. `SnapshotBytes` answers.
+    /// Read a range of the stream of this checkpoint. `PagesBytes` answers.
     PagesRead {
         ticket: u64,
+        root: Arc<Root>,
         at: u64,
         len: usize,
     },
-    /// A peer's state has replaced this node's, so the next checkpoint builds on none.
-    PagesForget,
-    /// The process is about to end: write checkpoints at full speed.
-    Hurry,
+    /// The state now builds on this checkpoint, so the scrubber checks it.
+    Scrub(Option<Arc<Root>>),
+    /// Write this checkpoint at full speed. `None`: all of them, because the process is about to end.
+    Hurry {
+        index: Option<Index>,
+    },
 }
 
 /// How long a snapshot waits before its next piece, in thousandths of the usual delay. While the log has room, its writes
@@ -166,9 +174,14 @@ pub enum StoreOut {
         index: Index,
     },
     /// The disk no longer returns this strip of the newest checkpoint as it was written.
-    StripDamaged {
-        number: u64,
+    StripDamaged(Strip),
+    /// Empty if the disk could not read them.
+    PagesBytes {
+        ticket: u64,
+        bytes: Vec<u8>,
     },
+    /// The file that the next message reports as sealed is this root. Its strips stay intact while any reference to it exists.
+    Rooted(Arc<Root>),
     SnapshotSealed {
         index: Index,
         verified: bool,

@@ -69,6 +69,13 @@ impl Room {
         snapshot_share(bound, log.log_bytes()) / 8 * 7
     }
 
+    /// The same for a single voter with checkpoints and this memory budget. It never holds a peer's state beside its own, and one
+    /// checkpoint writes no more than was in memory. The cleaner keeps the strips in use below 1.4 times the state.
+    pub fn state_alone(bound: u64, log: &Params, memory: u64) -> u64 {
+        let pages = bound.saturating_sub(OVERHEAD + log.log_bytes()) / 10 * 9;
+        (pages.saturating_sub(memory) / 7 * 5).max(Room::state_within(bound, log))
+    }
+
     /// The smallest bound for segments of this size.
     pub fn least(segment_bytes: u64) -> u64 {
         OVERHEAD + u64::from(SEGMENTS_MIN) * segment_bytes + STATE_MIN * 5 / 2

@@ -5,12 +5,15 @@ mod alarms;
 mod checkpoints;
 mod images;
 mod inspect;
+mod paging;
 pub mod reads;
+mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use images::{Load, Replay};
+use paging::Paging;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
@@ -21,8 +24,9 @@ use quorate_realms::machine::{Applied, Machine};
 use quorate_realms::{Effects, Stamp};
 use quorate_state::{Command, Envelope};
 use reads::Answering;
+use transfers::Transfers;
 
-use crate::checkpoints::{Checkpointer, Filling, Setup, Tickets};
+use crate::checkpoints::{Checkpointer, Setup, Tickets, Waiter};
 use crate::lane::{self, Rx, Tx};
 use crate::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Pickup, Reads, Standing};
 use crate::reads_after::ReadsAfter;
@@ -83,9 +87,8 @@ pub struct Apply {
     loading: Option<Load>,
     setup: Setup,
     checkpointer: Checkpointer,
-    /// After a start: reads the leaves that are still on disk. It has requested those of all batches up to `looked_ahead`.
-    filling: Option<Filling>,
-    looked_ahead: Index,
+    paging: Paging,
+    transfers: Transfers,
     tickets: Tickets,
     /// Backups that wait for the end of a batch.
     pickups: Vec<Pickup>,
@@ -126,6 +129,8 @@ struct Cursor {
     again: bool,
     /// Up to here the state has prefetched what the commands need.
     prefetched: usize,
+    /// For a planted bug: the command has waited for leaves.
+    has_waited: bool,
 }
 
 impl Apply {
@@ -166,8 +171,8 @@ impl Apply {
             loading: None,
             setup: Setup::default(),
             checkpointer: Checkpointer::new(&Setup::default()),
-            filling: None,
-            looked_ahead: Index(0),
+            paging: Paging::default(),
+            transfers: Transfers::default(),
             tickets: Tickets::default(),
             pickups: Vec::new(),
             effects: Effects::default(),
@@ -217,7 +222,7 @@ impl Apply {
         !self.lanes.order.1.is_empty()
             || (self.serves()
                 && self.is_open()
-                && !self.awaits_leaves()
+                && !self.awaits_leaves(Waiter::Query)
                 && self.lanes.edges.iter().any(|(_, reads)| !reads.is_empty()))
     }
 
@@ -283,8 +288,10 @@ impl Apply {
         } else {
             now.plus(lane::RETRY)
         };
-        let more = !self.queue.is_empty() || self.owes_answers();
-        let more = more && self.serves() && self.others_have_room() && !self.awaits_leaves();
+        let more = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_held_back();
+        let more = more || self.owes_answers() && !self.machine.is_torn();
+        let more = more && self.serves() && self.others_have_room();
+        let more = more && (self.machine.is_torn() || !self.awaits_leaves(Waiter::Query));
         let more = more || !self.jumped.is_empty() || !was_open && self.is_open();
         let save_at = if self.lanes.order.0.room() > 4 { self.save_at() } else { now.plus(lane::RETRY) };
         let save_at = save_at.min(checkpoint_at);
@@ -362,20 +369,7 @@ impl Apply {
                     self.ticks = self.ticks.max(at);
                     self.touch(from, ids);
                 }
-                ApplyIn::Load { base, length, is_local } => self.load(base, length, is_local),
-                ApplyIn::SnapshotBytes { ticket, index, offset, block } => {
-                    self.on_snapshot_bytes(ticket, index, offset, block)
-                }
-                ApplyIn::SnapshotWritten { index, ease } => {
-                    if let Some(saving) = self.saving.as_mut().filter(|saving| saving.base().index == index) {
-                        saving.on_written(ease);
-                    }
-                }
-                ApplyIn::SnapshotSealed { index, verified } => self.on_sealed(index, verified),
-                ApplyIn::Checkpoint { above } => self.checkpointer.want(above),
-                ApplyIn::Freeze(pickup) => self.pickups.push(pickup),
-                ApplyIn::StripWritten { index } => self.checkpointer.on_written(index),
-                ApplyIn::StripDamaged { number } => self.checkpointer.on_damaged(number),
+                parcel => self.take_storage(parcel),
             }
         }
     }
@@ -390,7 +384,7 @@ impl Apply {
     fn apply_some(&mut self) {
         let mut budget = COMMANDS_PER_TURN;
         let before = self.applied;
-        while budget > 0 && self.others_have_room() {
+        while budget > 0 && self.others_have_room() && !self.is_held_back() {
             let next = self.queue.front().filter(|batch| batch.index() <= self.reads.upto);
             let Some(batch) = next.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");

@@ -1,26 +1,33 @@
 //! Checkpoints in the apply stage, from feature level 3 on. `quorate_state::checkpoint` has their format.
 //!
-//! [`Checkpointer`] decides when to write one, and passes its strips to the store. [`Restoring`] opens one: this node's own at
-//! the start, or a peer's image. [`Filling`] reads the leaves that a start has left on disk. [`load`] opens one for the tools.
+//! [`Checkpointer`] decides when to write one, and passes its strips to the store. [`Restoring`] opens one, and [`load`] does that
+//! for the tools. [`Pager`] reads the leaves that are on disk only, and [`Mending`] repairs damaged ones. [`Giver`] and
+//! [`Receiver`] bring a checkpoint to a peer.
 //!
 //! To the replica, a checkpoint is a snapshot at some index. Each node chooses these indexes itself.
 
-mod filling;
+mod mending;
+mod pager;
+mod reads;
 mod restoring;
 mod saving;
+mod transfers;
 
 use std::sync::Arc;
 
-pub use filling::Filling;
+pub use mending::Mending;
+pub use pager::{Pager, Waiter};
+use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
-use quorate_base::{Index, Nanos};
 use quorate_observe::counters;
-pub use restoring::{Progress, Restored, Restoring, load, load_image};
+pub use restoring::{Restored, Restoring, load};
 pub use saving::Checkpointer;
+pub use transfers::{Giver, Receiver};
 
 use crate::volume::Volume;
 
-/// When checkpoints are frequent. Otherwise they are as rare as snapshots (`OrderLimits::snapshot_bytes`).
+/// When checkpoints are frequent, and how much memory the state may take. Other checkpoints are as rare as snapshots
+/// (`OrderLimits::snapshot_bytes`).
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointLimits {
     /// Smaller tables are read completely at a start, so frequent checkpoints would gain little.
@@ -34,6 +41,28 @@ pub struct CheckpointLimits {
     /// For so long after a start, only the leaves that are needed are read. The simulator's states would otherwise be complete
     /// before most commands come.
     pub fill_delay: Nanos,
+    /// Leaves are evicted while `used` returns more than this.
+    pub memory: u64,
+    /// The bytes that this process has allocated.
+    pub used: fn() -> u64,
+    /// When memory is tight, a checkpoint is due at so many bytes of changed leaves, because those cannot be evicted.
+    pub changed_max: u64,
+    /// The least time in which the scrubber reads all strips once.
+    pub scrub_period: Nanos,
+    /// How long clients may wait for a damaged leaf. Then the node starts over, to fall back to another checkpoint.
+    pub mend_patience: Nanos,
+}
+
+impl CheckpointLimits {
+    /// The bytes in use beyond `memory`.
+    pub fn excess(&self) -> u64 {
+        (self.used)().saturating_sub(self.memory)
+    }
+
+    /// Whether tables and history of this size fit in memory, with their inner nodes and the index.
+    pub fn fits(&self, bytes: u64) -> bool {
+        bytes + bytes / 4 < self.memory
+    }
 }
 
 impl Default for CheckpointLimits {
@@ -44,6 +73,11 @@ impl Default for CheckpointLimits {
             log_bytes: 256 << 20,
             allowance: 64 << 20,
             fill_delay: Nanos(0),
+            memory: u64::MAX,
+            used: || 0,
+            changed_max: u64::MAX / 4,
+            scrub_period: Nanos::from_millis(600_000),
+            mend_patience: Nanos::from_millis(5_000),
         }
     }
 }
@@ -54,15 +88,13 @@ pub struct Setup {
     pub limits: CheckpointLimits,
     pub strip_bytes: u64,
     pub volume: Arc<Volume>,
-    /// The indexes of the roots that were on this disk at the start.
-    pub roots: Vec<Index>,
     pub reader: Option<Arc<dyn PageReader>>,
 }
 
 impl Default for Setup {
     fn default() -> Setup {
         let (limits, strip_bytes) = (CheckpointLimits::default(), quorate_journal::pages::STRIP_MAX);
-        Setup { limits, strip_bytes, volume: Arc::default(), roots: Vec::new(), reader: None }
+        Setup { limits, strip_bytes, volume: Arc::default(), reader: None }
     }
 }
 
@@ -87,22 +119,40 @@ counters! {
         used_bytes: Gauge,
         /// Strips of the newest checkpoint that are damaged on the disk and wait to be written again.
         damaged_strips: Gauge,
-        /// Leaves that are not in memory yet, after a start.
+        /// Leaves that the disk cannot return, and that wait for a peer's records.
+        damaged_leaves: Gauge,
+        /// Damaged leaves that were repaired with a peer's records.
+        repaired_leaves: Total,
+        /// Bytes that the background check of the page files has read.
+        scrubbed_bytes: Total,
+        /// Bytes of state that were sent to members that had fallen behind.
+        given_bytes: Total,
+        /// Bytes of state that this node has received from peers.
+        received_bytes: Total,
+        /// The memory that this process may take.
+        memory_budget_bytes: Gauge,
+        /// The memory that this process has allocated.
+        memory_used_bytes: Gauge,
+        /// Leaves that are on disk only.
         missing_leaves: Gauge,
-        /// Leaves that were needed before they were requested, and were read with a blocking call.
+        /// Leaves that were read from the disk in advance of their use.
+        leaf_reads: Total,
+        /// Leaves that were dropped from memory.
+        evicted_leaves: Total,
+        /// Blocking reads of leaves, mostly for long lists and backups.
         blocking_reads: Total,
         /// Commands that caused a blocking read although their leaves should have been known.
         unforeseen_commands: Total,
     }
 }
 
-/// Tickets for the apply stage's reads of checkpoints. They are never reused, so a late answer matches no later read.
+/// Tickets for the apply stage's reads of page files. They are never reused, so a late answer matches no later read.
 #[derive(Debug, Default)]
 pub struct Tickets(u64);
 
 impl Tickets {
     fn next(&mut self) -> u64 {
         self.0 += 1;
-        u64::from(u8::MAX) + self.0 // Lower tickets are the ids of peers.
+        self.0
     }
 }

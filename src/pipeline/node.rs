@@ -18,7 +18,7 @@ use crate::parcel::{Answer, Ask};
 use crate::peer::{DirKey, Peers, Roll};
 use crate::snapshot_files::{self, SnapshotFiles};
 use crate::stages::{LastTurns, Stages};
-use crate::store::Store;
+use crate::store::{Scrubber, Store};
 
 /// All stages of a node except the edges.
 pub struct Core {
@@ -130,7 +130,7 @@ impl Core {
         }
         let SnapshotFiles { fit, rest, files, pages } = snapshot_files::look(media, cluster, &log)?;
         let stateless = base.index.0 > 0 && fit.is_empty();
-        let others = fit.iter().map(|(base, _)| base.index).chain(rest);
+        let others = fit.iter().map(|(base, ..)| base.index).chain(rest);
         let debris = others.filter(|&index| index != base.index).collect();
 
         let at = Endpoint::Stage;
@@ -207,7 +207,6 @@ impl Core {
             limits: tuning.checkpoints,
             strip_bytes: log.params().strip_bytes(),
             volume: order.volume(),
-            roots: pages.roots.iter().map(|(_, root)| root.index).collect(),
             reader: media.page_reader(),
         });
         apply.open_at(if commit.0 > 0 { commit } else { Index(u64::MAX) });
@@ -217,7 +216,8 @@ impl Core {
         let mut peers = Peers::new(me, cluster, standing, peer_from_order, peer_to_order);
         // Other nodes may connect before order's first turn.
         peers.know(Roll(order.replica().config().clone()), order.replica().keys());
-        let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages);
+        let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
+        let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);
         Ok((Core { peers, order, store, apply, last_turns: LastTurns::default() }, ends, operator))
     }
 

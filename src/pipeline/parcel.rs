@@ -1,11 +1,14 @@
 //! The messages on the lanes between stages. A parcel is one turn's work of its sender.
 
+use std::sync::Arc;
+
 use quorate_base::{
     Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
     Verdict,
 };
 pub use quorate_doors::{ReadItem, Standing};
 use quorate_journal::Batch;
+use quorate_journal::pages::{Root, Strip};
 use quorate_journal::parcel::{Base, Ease, StoreIn};
 use quorate_observe::{Trace, Wanted};
 pub use quorate_realms::Member;
@@ -65,7 +68,7 @@ pub enum EdgeOut {
     /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
     Serving(bool),
     /// The leader, and what else clients may want to know of the cluster.
-    Standing(std::sync::Arc<Standing>),
+    Standing(Arc<Standing>),
     /// Tags of linearizable reads that could not be confirmed, since there was no leader for too long.
     ReadsFailed(Vec<u64>),
     /// Sessions or leases that were named in `Touches` but no longer exist: (realm, id).
@@ -90,7 +93,7 @@ pub struct Outcomes {
     pub items: Vec<(u64, u32)>,
     pub replies: Vec<u8>,
     /// Per command with changes: (realm, end in `bytes`). Shared by all edges.
-    pub changes: std::sync::Arc<Changes>,
+    pub changes: Arc<Changes>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -107,11 +110,11 @@ pub struct Answers {
     pub items: Vec<(u64, u32)>,
     pub bytes: Vec<u8>,
     /// Answers that are pictures instead of bytes, by tag and in order.
-    pub pictures: Vec<(u64, std::sync::Arc<Picture>)>,
+    pub pictures: Vec<(u64, Arc<Picture>)>,
     /// Long reads of the tree, which the edge executes itself: `bytes` holds their queries.
-    pub trees: Vec<(u64, std::sync::Arc<tree::Picture>)>,
+    pub trees: Vec<(u64, Arc<tree::Picture>)>,
     /// The answer to all items that ask for the catalog: they have no bytes.
-    pub catalog: Option<std::sync::Arc<catalog::State>>,
+    pub catalog: Option<Arc<catalog::State>>,
 }
 
 /// Order to apply.
@@ -122,59 +125,179 @@ pub enum ApplyIn {
     /// A node that knew no commit point when it started has found a leader: local reads wait for this index.
     OpenAt(Index),
     /// Confirmed reads: answer them once this index is applied.
-    ReadAt { index: Index, reads: Vec<Reads> },
+    ReadAt {
+        index: Index,
+        reads: Vec<Reads>,
+    },
     /// The members from here on, and what else doors show of the cluster.
-    Standing(std::sync::Arc<Standing>),
+    Standing(Arc<Standing>),
     /// The epoch in which this node leads, or `None`. Timers start in full with the epoch's first batch.
     Leading(Option<Epoch>),
     /// Leader only: the cluster's time at a moment of this machine's clock. From there both advance together.
-    Clock { at: Nanos, ticks: Nanos },
+    Clock {
+        at: Nanos,
+        ticks: Nanos,
+    },
     /// Leader only: the bytes of state that a majority's disks have room for.
     Room(u64),
     /// Leader only: sessions and leases that sent a sign of life to node `from`, and the cluster's time when it came.
-    Touches { from: NodeId, at: Nanos, ids: Vec<(u8, u64)> },
+    Touches {
+        from: NodeId,
+        at: Nanos,
+        ids: Vec<(u8, u64)>,
+    },
     /// Replace the state by the snapshot at this base. `is_local`: it was on this disk at the start.
-    Load { base: Base, length: u64, is_local: bool },
+    Load {
+        base: Base,
+        length: u64,
+        root: Option<Arc<Root>>,
+        is_local: bool,
+    },
     /// Bytes of that snapshot, as asked for by `ApplyOut::Store`.
-    SnapshotBytes { ticket: u64, index: Index, offset: u64, block: Block },
+    SnapshotBytes {
+        index: Index,
+        offset: u64,
+        block: Block,
+    },
+    /// The same from the page files.
+    PagesBytes {
+        ticket: u64,
+        bytes: Vec<u8>,
+    },
     /// A chunk of the snapshot that apply writes is on the disk.
-    SnapshotWritten { index: Index, ease: Ease },
+    SnapshotWritten {
+        index: Index,
+        ease: Ease,
+    },
     /// A snapshot that apply wrote was read back.
-    SnapshotSealed { index: Index, verified: bool },
+    SnapshotSealed {
+        index: Index,
+        verified: bool,
+        root: Option<Arc<Root>>,
+    },
     /// A checkpoint is due, unless one above this index has begun.
-    Checkpoint { above: Index },
-    /// Freeze the state for a backup, once all of it is in memory.
+    Checkpoint {
+        above: Index,
+    },
+    /// Freeze the state for a backup.
     Freeze(Pickup),
     /// A strip of the checkpoint that apply writes is on the disk.
-    StripWritten { index: Index },
+    StripWritten {
+        index: Index,
+    },
     /// The next checkpoint must write the contents of this strip again.
-    StripDamaged { number: u64 },
+    StripDamaged(Strip),
+    /// A peer whose own checkpoint is at `since` asks for a part of the difference to this one.
+    Give {
+        to: NodeId,
+        root: Arc<Root>,
+        since: Index,
+        part: u64,
+    },
+    /// Make the checkpoint at this base from a peer's difference. The number identifies the attempt. `None`: stop.
+    Receive(Option<(u32, Base)>),
+    /// The next part of that difference.
+    Part(Vec<u8>),
+    /// A peer asks for the records of a damaged leaf, or answers such a request.
+    AskLeaf {
+        from: NodeId,
+        at: u64,
+        request: Vec<u8>,
+    },
+    Leaf {
+        from: NodeId,
+        at: u64,
+        bytes: Vec<u8>,
+    },
+}
+
+/// The progress of an attempt to receive a difference.
+#[derive(Debug)]
+pub enum Received {
+    /// Apply needs the changes after this index.
+    Since(Index),
+    /// A part is used up.
+    Taken,
+    Store(StoreIn),
+    Failed,
 }
 
 /// Apply to order.
 #[derive(Debug)]
 pub enum ApplyOut {
     /// The last applied index, the last applied sequence of each of this node's lanes, and the bytes that a snapshot would take.
-    Applied { index: Index, own: Vec<(u8, u64)>, size: u64 },
+    Applied {
+        index: Index,
+        own: Vec<(u8, u64)>,
+        size: u64,
+    },
     /// Commands to propose, made by the realms' timers.
-    Due { count: u32, commands: Vec<u8> },
+    Due {
+        count: u32,
+        commands: Vec<u8>,
+    },
     /// Work for the store: chunks of a snapshot, or reads of one.
     Store(StoreIn),
     /// A checkpoint has begun. It ends like a snapshot, with one of the next two messages.
-    Saving { index: Index },
-    /// A snapshot at this base is on the disk and verified; `length` is what a peer has to fetch.
-    Snapshot { base: Base, length: u64 },
+    Saving {
+        index: Index,
+    },
+    /// A snapshot at this base is on the disk and verified. A checkpoint has a root.
+    Snapshot {
+        base: Base,
+        length: u64,
+        root: Option<Arc<Root>>,
+    },
+    Receiving(u32, Received),
+    /// A part of a difference, for a peer.
+    Part {
+        to: NodeId,
+        index: Index,
+        part: u64,
+        bytes: Vec<u8>,
+    },
+    /// The checkpoint at this index cannot be read for a peer.
+    CannotGive {
+        index: Index,
+    },
+    /// For all peers: a request for the records of a damaged leaf. For one peer: the answer to its request.
+    AskLeaf {
+        at: u64,
+        request: Vec<u8>,
+    },
+    Leaf {
+        to: NodeId,
+        at: u64,
+        bytes: Vec<u8>,
+    },
+    /// The state was dropped to make room for a peer's, which then could not be loaded.
+    StateDropped,
     /// A snapshot was given up, or could not be read back as written: its file is useless.
-    SnapshotLost { index: Index },
+    SnapshotLost {
+        index: Index,
+    },
     /// The requested snapshot is loaded and its checksums are right; or the state was already newer.
-    Loaded { base: Base, applied: Index },
+    Loaded {
+        base: Base,
+        applied: Index,
+    },
     /// The snapshot was damaged in both attempts to read it, or (`foreign`) has a format that this build does not know. The state
     /// is unchanged.
-    LoadFailed { base: Base, why: String, foreign: bool },
+    LoadFailed {
+        base: Base,
+        why: String,
+        foreign: bool,
+    },
     /// Sessions or leases that node `to` sent touches for, but that no longer exist.
-    Gone { to: NodeId, ids: Vec<(u8, u64)> },
+    Gone {
+        to: NodeId,
+        ids: Vec<(u8, u64)>,
+    },
     /// The state's digest after an index, to be compared.
-    Digest { index: Index, digest: u128 },
+    Digest {
+        index: Index,
+        digest: u128,
+    },
     /// The feature level that is in force from here on.
     Level(u16),
     /// This node must stop: the log holds a command of a newer release, or bytes that are no command.
@@ -202,12 +325,12 @@ pub struct FrozenState {
 
 /// Where the apply stage leaves a frozen state.
 #[derive(Clone, Default)]
-pub struct Pickup(std::sync::Arc<std::sync::Mutex<Option<FrozenState>>>);
+pub struct Pickup(Arc<std::sync::Mutex<Option<FrozenState>>>);
 
 impl Pickup {
     /// Whether the caller still waits.
     pub fn is_awaited(&self) -> bool {
-        std::sync::Arc::strong_count(&self.0) > 1
+        Arc::strong_count(&self.0) > 1
     }
 
     pub fn leave(self, state: FrozenState) {
@@ -286,6 +409,8 @@ pub struct Status {
     pub room: RoomStatus,
     /// The values of `CheckpointCounters`.
     pub checkpoint: Vec<quorate_observe::Number>,
+    /// The places of some damaged leaves that wait for their repair.
+    pub damaged: Vec<String>,
     /// Bytes of batches in memory that this disk has not written yet, and how long the first of them has waited.
     pub owes: u64,
     pub disk_lag: Nanos,

@@ -3,6 +3,8 @@
 //! Only the beginning and the end of each file are read here. Loading a file shows whether it is intact, and if it is not, the
 //! next one is tried. So each file is read in full only once, and none is removed before a state is loaded.
 
+use std::sync::Arc;
+
 use quorate_base::ports::{File, Media};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
 use quorate_journal::pages::{self, Root};
@@ -14,8 +16,8 @@ use quorate_state::snapshot as state;
 /// The snapshots to load from, and the files to keep until that is done.
 #[derive(Debug, Default)]
 pub struct SnapshotFiles {
-    /// Sealed snapshots from which the log continues, with their lengths, the oldest first.
-    pub fit: Vec<(Base, u64)>,
+    /// Sealed snapshots from which the log continues, the oldest first.
+    pub fit: Vec<Found>,
     /// The indexes of all others.
     pub rest: Vec<Index>,
     /// All files. If there are two for one index, the better one comes last.
@@ -29,13 +31,13 @@ pub struct PageFiles {
     /// The number and the length of each page file.
     pub files: Vec<(u32, u64)>,
     /// The snapshot files that are roots.
-    pub roots: Vec<(File, Root)>,
+    pub roots: Vec<(File, Arc<Root>)>,
     /// The snapshot files that were not read, or could not be read. Each of them may be a root.
     pub unread: Vec<File>,
 }
 
-/// A sealed snapshot file: where the log continues, the length that a peer would fetch, and the root if it is one.
-pub type Found = (Base, u64, Option<Root>);
+/// A sealed snapshot file: where the log continues, its length or the size of its checkpoint, and the root if it is one.
+pub type Found = (Base, u64, Option<Arc<Root>>);
 
 /// Looks at every snapshot file. If the only usable ones have a format that this build does not know, nothing is damaged: the
 /// error names the build that can start here.
@@ -64,9 +66,9 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         snapshot_files.files.extend(pair);
         match sealed(media, cluster, best) {
             Ok((base, length, root)) => {
-                snapshot_files.pages.roots.extend(root.map(|root| (best, root)));
+                snapshot_files.pages.roots.extend(root.clone().map(|root| (best, root)));
                 match continues(log, &base) {
-                    true => snapshot_files.fit.push((base, length)),
+                    true => snapshot_files.fit.push((base, length, root)),
                     false => snapshot_files.rest.push(index),
                 }
             }
@@ -95,6 +97,10 @@ fn read_sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result
     let Sealed { trailer, base } = snapshot::look(media, cluster, file)?;
     let mut first = BlockMut::zeroed(PAGE);
     media.read(file, 0, first.bytes_mut())?;
+    // A root must not be taken for a snapshot because of a fault in the reading.
+    if state::format_of(first.bytes()).is_none() {
+        media.read(file, 0, first.bytes_mut())?;
+    }
     let (known, wrote, here) = (pages::VERSION, trailer.build, Build::this());
     if let Some(found) =
         state::format_of(first.bytes()).filter(|found| ![state::VERSION, known].contains(found))
@@ -103,15 +109,14 @@ fn read_sealed(media: &mut impl Media, cluster: ClusterId, file: File) -> Result
     }
     let damaged = |what| BadSnapshot::Damaged { file, what };
     let base = base.ok_or(damaged("its seal does not record where the log continues"))?;
-    // A peer's image also begins with a root, but its strips follow in the same file.
-    if Root::length_of(first.bytes()).is_none_or(|length| snapshot::whole(length as u64) != trailer.length) {
+    if Root::length_of(first.bytes()).is_none() {
         return Ok((base, trailer.length, None));
     }
     let mut bytes = BlockMut::zeroed(trailer.length as usize);
     media.read(file, 0, bytes.bytes_mut())?;
     let root = Root::decode(bytes.bytes()).filter(|root| root.index == base.index);
     let root = root.ok_or(damaged("it is the root of a checkpoint, and fails its checksum"))?;
-    Ok((base, root.image_length(), Some(root)))
+    Ok((base, root.bytes(), Some(Arc::new(root))))
 }
 
 /// Whether the log continues from that snapshot: it is the log's base, or the log has the batch after which it was taken.

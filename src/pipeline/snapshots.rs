@@ -191,7 +191,8 @@ impl Loading {
             return Err(Box::new("its file cannot be read"));
         }
         let closed = self.loader.feed(bytes).map_err(|why| {
-            self.foreign = matches!(why, Damaged::Version { .. });
+            self.foreign =
+                matches!(why, Damaged::Version { version } if version != quorate_journal::pages::VERSION);
             Box::new(why) as Box<_>
         })?;
         if !closed && self.fed < self.length {

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use marks::{Restart, Supers};
 use ops::{Op, Ops};
 use pages::Pages;
+pub use pages::Scrubber;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use quorate_base::{Epoch, Index, Nanos};
@@ -134,7 +135,7 @@ impl Store {
             supers: Supers::default(),
             space: Space::default(),
             snapshots: Snapshots::new(log.cluster(), snapshots),
-            pages: Pages::new(log.params().strip_bytes(), PageFiles::default()),
+            pages: Pages::new(log.params().strip_bytes(), PageFiles::default(), Scrubber::default()),
             has_events: false,
             closing: false,
             failed: false,
@@ -143,8 +144,8 @@ impl Store {
     }
 
     /// Sets the page files and the roots that exist.
-    pub fn with_pages(self, found: PageFiles) -> Store {
-        Store { pages: Pages::new(self.log.params().strip_bytes(), found), ..self }
+    pub fn with_pages(self, found: PageFiles, scrubber: Scrubber) -> Store {
+        Store { pages: Pages::new(self.log.params().strip_bytes(), found, scrubber), ..self }
     }
 
     pub fn log(&self) -> &Log {
@@ -205,12 +206,7 @@ impl Store {
             (Op::Create, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
             (Op::Pages(step), result) => self.on_pages(step, result, disk),
-            (Op::Snapshot(index, life, step), result) => {
-                if let snapshots::Step::Leave(file) = step {
-                    self.on_snapshot_removed(file, disk);
-                }
-                self.snapshots.on_disk((index, life, step), result, &mut self.ops, disk, &mut self.out);
-            }
+            (Op::Snapshot(index, life, step), result) => self.on_snapshot((index, life, step), result, disk),
             (_, Err(fault)) => self.fail(fault),
         }
     }
@@ -309,8 +305,8 @@ impl Store {
             | StoreIn::Strip { .. }
             | StoreIn::CheckpointRoot { .. }
             | StoreIn::PagesRead { .. }
-            | StoreIn::PagesForget
-            | StoreIn::Hurry => return self.accept_pages(now, parcel, disk),
+            | StoreIn::Scrub(_)
+            | StoreIn::Hurry { .. } => return self.accept_pages(now, parcel, disk),
         }
         None
     }

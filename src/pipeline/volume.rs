@@ -1,6 +1,9 @@
 //! Statistics of the data directory, which any thread may read. The drive measures the file system every few seconds, and the
 //! apply stage reports on checkpoints.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard};
+
 use quorate_observe::Counter;
 
 use crate::checkpoints::CheckpointCounters;
@@ -12,14 +15,34 @@ pub struct Volume {
     pub taken: Counter,
     /// Bytes that the state may grow to within the bound.
     pub state: Counter,
+    /// The same while this node is the only voter and has checkpoints; and 1 if that is so.
+    pub state_alone: Counter,
+    pub is_alone: Counter,
     pub checkpoints: CheckpointCounters,
+    /// Unlike a `Counter`, this has several writers.
+    pub blocking_reads: AtomicU64,
+    damaged: Mutex<Vec<String>>,
+}
+
+impl Volume {
+    /// Bytes that the state may grow to.
+    pub fn state_max(&self) -> u64 {
+        self.state.read().max(self.state_alone.read() * self.is_alone.read())
+    }
+
+    /// The places of some leaves that wait for their repair.
+    pub fn damaged(&self) -> MutexGuard<'_, Vec<String>> {
+        self.damaged.lock().expect("no holder of this lock can panic")
+    }
 }
 
 impl Default for Volume {
     /// Before the first measurement: no bound.
     fn default() -> Volume {
-        let [bound, taken, state] = Default::default();
-        let volume = Volume { bound, taken, state, checkpoints: CheckpointCounters::default() };
+        let [bound, taken, state, state_alone, is_alone] = Default::default();
+        let (checkpoints, blocking_reads, damaged) = Default::default();
+        let volume =
+            Volume { bound, taken, state, state_alone, is_alone, checkpoints, blocking_reads, damaged };
         volume.state.set(u64::MAX);
         volume
     }

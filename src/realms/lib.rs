@@ -149,8 +149,10 @@ pub trait Realm {
         true
     }
 
-    /// Like `wants`, for a query.
-    fn query_wants(&self, _query: &[u8], _wants: &mut Wants) {}
+    /// Like `wants`, for a query. Returns true if the answer depends on one leaf only, so that later requests may overtake it.
+    fn query_wants(&self, _query: &[u8], _wants: &mut Wants) -> bool {
+        false
+    }
 
     /// For a table whose leaves may stay on disk after a start: selects the records that `rebuild` needs.
     fn note(&self, _table: usize) -> Option<Note> {

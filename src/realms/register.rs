@@ -5,7 +5,9 @@
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_state::{Command, Envelope, Table};
+use quorate_state::checkpoint::Note;
+use quorate_state::table::Span;
+use quorate_state::{Command, Envelope, Table, Wants};
 
 use crate::machine::FEATURE_OF_TESTS;
 use crate::{Broken, Effects, Flow, Mark, Realm, Stamp};
@@ -217,6 +219,21 @@ impl Realm for Registers {
 
     fn tables_mut(&mut self) -> &mut [Table] {
         &mut self.tables
+    }
+
+    /// The table is small. Its leaves may be away so that all simulated worlds test that.
+    fn note(&self, _table: usize) -> Option<Note> {
+        Some(|_, _| None)
+    }
+
+    fn wants(&self, _command: &Command<'_>, wants: &mut Wants) -> bool {
+        self.query_wants(&[], wants);
+        true
+    }
+
+    fn query_wants(&self, _query: &[u8], wants: &mut Wants) -> bool {
+        self.tables[0].want_range(Span { from: &[], end: None, back: false }, usize::MAX, wants);
+        false
     }
 
     fn rebuild(&mut self) -> Result<(), Broken> {

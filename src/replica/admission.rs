@@ -99,6 +99,8 @@ impl Replica {
                 | Msg::Digest { .. }
                 | Msg::Change { .. }
                 | Msg::Changed { .. }
+                | Msg::AskLeaf { .. }
+                | Msg::HaveLeaf { .. }
         );
         let shown = self.incarnations.shown(sender).filter(|shown| shown.place > newest && !is_for_clients);
         if may(shown.and_then(|shown| shown.role)) && !planted::is(Bug::DeafToNewMembers) {

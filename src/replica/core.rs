@@ -49,6 +49,10 @@ pub enum Effect {
     ReadFailed {
         id: u64,
     },
+    /// Apply must write the checkpoint at this base from a peer's difference. The caller then calls `on_receiving`.
+    Receive(Base),
+    /// The next part of that difference.
+    Part(Vec<u8>),
     /// A fetched snapshot is on this disk: apply must load it, and the caller then calls `on_loaded`.
     Load {
         base: Base,
@@ -185,6 +189,13 @@ impl Replica {
         self.log.evict(upto.min(self.durable()), self.options.cache_bytes);
     }
 
+    /// Drops a durable batch from memory, ahead of its turn. It is read from the disk when it is needed.
+    pub fn forget(&mut self, index: Index) {
+        if index <= self.durable() {
+            self.log.forget(index);
+        }
+    }
+
     /// The effects since the last call, to be carried out in order.
     pub fn poll_effects(&mut self) -> std::vec::Drain<'_, Effect> {
         self.out.drain(..)
@@ -211,6 +222,9 @@ impl Replica {
         | Msg::Digest { .. }
         | Msg::Change { .. }
         | Msg::Changed { .. }
+        | Msg::AskLeaf { .. }
+        | Msg::HaveLeaf { .. }
+        | Msg::Pull { .. }
         | Msg::Want { .. } = msg
         {
             return Some(msg);
@@ -263,6 +277,9 @@ impl Replica {
             | Msg::Digest { .. }
             | Msg::Change { .. }
             | Msg::Changed { .. }
+            | Msg::AskLeaf { .. }
+            | Msg::HaveLeaf { .. }
+            | Msg::Pull { .. }
             | Msg::Want { .. } => {
                 unreachable!("returned to the caller above")
             }

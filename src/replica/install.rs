@@ -1,9 +1,10 @@
 //! Installs a peer's snapshot: fetches it in parts, has it verified and loaded, and continues the log above it.
+//!
+//! Of a checkpoint, it fetches only the difference to this node's own. The apply stage makes a new checkpoint of those parts.
 
 use std::collections::BTreeMap;
 
-use quorate_base::{BlockMut, Epoch, Index, Membership, Nanos, NodeId};
-use quorate_journal::pages::Root;
+use quorate_base::{Block, Epoch, Index, Membership, Nanos, NodeId};
 use quorate_journal::parcel::{Base, StoreIn};
 use quorate_journal::snapshot;
 
@@ -12,6 +13,8 @@ use crate::core::{Effect, Replica};
 
 /// Bytes of a snapshot file in a message.
 pub const PART: usize = 256 << 10;
+/// As the length of an offered snapshot: it is a checkpoint, and the length of its difference is not known.
+pub const DIFFERENCE: u64 = u64::MAX;
 /// The maximum number of parts requested at a time, including those that this disk has not written yet. With a single one, only
 /// one part arrived per round trip.
 const PARTS: u64 = 16;
@@ -34,8 +37,8 @@ pub struct Install {
     unwritten: u64,
     stage: Stage,
     progress_at: Nanos,
-    /// The file is the image of a checkpoint. Unlike a snapshot, it differs from node to node.
-    is_image: bool,
+    /// For a difference: the index of the own checkpoint, once the apply stage has named it.
+    since: Option<Index>,
     /// The source has stopped answering: a new offer of the same snapshot continues the fetch.
     stalled: bool,
 }
@@ -71,14 +74,15 @@ impl Install {
             unwritten: 0,
             stage: Stage::Fetching,
             progress_at: Nanos(0),
-            is_image: false,
+            since: None,
             stalled: false,
         }
     }
 
-    /// Whether an offer is for the bytes that are being fetched.
+    /// Whether an offer is for the bytes that are being fetched. Unlike a snapshot, a difference depends on its source.
     fn is_same(&self, offer: &Install) -> bool {
-        (self.base, self.length) == (offer.base, offer.length) && (self.from == offer.from || !self.is_image)
+        (self.base, self.length) == (offer.base, offer.length)
+            && (self.from == offer.from || self.length != DIFFERENCE)
     }
 }
 
@@ -125,9 +129,6 @@ impl Replica {
         match &mut self.install {
             // The same snapshot, perhaps from a new leader: the bytes are identical, so continue the fetch.
             Some(under_way) if under_way.is_same(&offer) => {
-                if under_way.from != from && under_way.offset == 0 {
-                    under_way.early.clear(); // The format is not known yet.
-                }
                 under_way.from = from;
                 under_way.stalled = false;
                 under_way.requested = under_way.offset; // Parts in flight are lost, or arrive twice.
@@ -138,6 +139,7 @@ impl Replica {
                 if let Some(own) = self.next_base(0, false).filter(|_| base > self.log.last()) {
                     self.rebase(now, own);
                 }
+                self.out.extend((offer.length == DIFFERENCE).then_some(Effect::Receive(offer.base)));
                 self.install = Some(offer);
             }
         }
@@ -148,10 +150,13 @@ impl Replica {
     /// Requests as many parts as may be in flight.
     fn want(&mut self) {
         let epoch = self.promised();
-        let Some(install) = self.install.as_mut().filter(|install| install.stage == Stage::Fetching) else {
+        let is_ready = |install: &&mut Install| install.length != DIFFERENCE || install.since.is_some();
+        let Some(install) =
+            self.install.as_mut().filter(|install| install.stage == Stage::Fetching).filter(is_ready)
+        else {
             return;
         };
-        let (to, index, mut wants) = (install.from, install.base.index, Vec::new());
+        let (to, index, since, mut wants) = (install.from, install.base.index, install.since, Vec::new());
         while install.requested < install.length
             && (install.requested - install.offset).div_ceil(PART as u64) + install.unwritten < PARTS
         {
@@ -160,7 +165,28 @@ impl Replica {
             }
             install.requested = (install.requested + PART as u64).min(install.length);
         }
-        wants.into_iter().for_each(|offset| self.send(to, Msg::Want { epoch, index, offset }));
+        for offset in wants {
+            self.send(
+                to,
+                since.map_or(Msg::Want { epoch, index, offset }, |since| Msg::Pull {
+                    epoch,
+                    index,
+                    since,
+                    offset,
+                }),
+            );
+        }
+    }
+
+    /// Apply is ready for the difference to its checkpoint at `since`.
+    pub fn on_receiving(&mut self, now: Nanos, since: Index) {
+        self.install.iter_mut().for_each(|install| (install.since, install.progress_at) = (Some(since), now));
+        self.want();
+    }
+
+    /// Apply has received the whole difference, and the store writes the root.
+    pub fn on_received(&mut self) {
+        self.install.iter_mut().for_each(|install| install.stage = Stage::Verifying);
     }
 
     /// All parts have arrived, but verifying and loading them takes a while: tells the leader, which keeps its log for this
@@ -199,19 +225,21 @@ impl Replica {
         let length = install.length.saturating_sub(offset).min(PART as u64);
         let awaited =
             offset >= install.offset && offset < install.requested && offset.is_multiple_of(PART as u64);
-        if !fits || !awaited || bytes.is_empty() || bytes.len() as u64 != length {
+        if !fits || !awaited || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
+        {
             return;
         }
         install.progress_at = now;
-        install.is_image |= offset == 0 && Root::length_of(&bytes).is_some();
         install.early.insert(offset, bytes);
         while let Some(bytes) = install.early.remove(&install.offset) {
-            let mut block = BlockMut::with_capacity(bytes.len());
-            block.extend(&bytes);
-            let offset = install.offset;
-            install.offset += bytes.len() as u64;
             install.unwritten += 1;
-            let block = block.freeze();
+            if install.since.is_some() {
+                install.offset += PART as u64;
+                self.out.push(Effect::Part(bytes));
+                continue;
+            }
+            let (offset, block) = (install.offset, Block::copy_of(&bytes));
+            install.offset += bytes.len() as u64;
             self.out.push(Effect::Store(StoreIn::SnapshotChunk { index, offset, block, whole: 0 }));
         }
         if install.offset == install.length {
@@ -300,6 +328,12 @@ impl Replica {
         }
         self.report_log_end();
         self.finish_step(now);
+    }
+
+    /// Apply has dropped its state to make room for a peer's, which it then could not load.
+    pub fn on_state_dropped(&mut self, now: Nanos) {
+        self.snapshots.on_state_lost();
+        self.step_down(now);
     }
 
     /// A peer's snapshot has replaced the own one, if that was damaged.

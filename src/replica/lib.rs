@@ -47,7 +47,7 @@ mod view;
 pub use counts::Counts;
 pub use hello::{HELLO_MAX, Hello, Signed};
 pub use incarnations::Standing;
-pub use install::PART;
+pub use install::{DIFFERENCE, PART};
 pub use leader::Refusal;
 pub use member::CONFIG_KIND;
 pub use msg::{Append, FRAME_MAX, LastEntry, LogPoint, Msg, Vote};

@@ -389,10 +389,13 @@ impl Log {
     pub fn evict(&mut self, upto: Index, budget: usize) {
         while self.cached > budget && self.evicted < upto {
             self.evicted = self.evicted.next();
-            let index = self.evicted;
-            if let Some(batch) = self.slot_mut(index).and_then(|slot| slot.batch.take()) {
-                self.cached -= memory(&batch);
-            }
+            self.forget(self.evicted);
+        }
+    }
+
+    pub fn forget(&mut self, index: Index) {
+        if let Some(batch) = self.slot_mut(index).and_then(|slot| slot.batch.take()) {
+            self.cached -= memory(&batch);
         }
     }
 }

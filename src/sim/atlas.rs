@@ -21,7 +21,7 @@ pub struct Atlas {
     pub sure: Index,
 }
 
-/// The page files are one region: all checkpoints of a node share them, and one damaged leaf costs the whole state.
+/// The page files are one region: all checkpoints of a node share them, and leaves have other borders on each node.
 const PAGES: u64 = 5;
 
 /// Batches in a row that suffer the same kind of damage on one node.

@@ -157,6 +157,9 @@ pub struct Swarm {
     pub cores: usize,
 }
 
+/// All worlds with these seeds have no memory for their state. Of the others, about half have none.
+pub const STARVED: std::ops::Range<u64> = 60_000_000..70_000_000;
+
 impl Swarm {
     /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the storm.
     fn crowd(mut self, rng: &mut Rng) -> Swarm {
@@ -187,9 +190,22 @@ impl Swarm {
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
                 allowance,
                 fill_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
+                scrub_period: Nanos::from_millis(*rng.pick(&[300, 3_000, 600_000])),
+                mend_patience: Nanos::from_millis(*rng.pick(&[100, 1_000])),
+                ..CheckpointLimits::default()
             };
+            self.checkpoints.changed_max = 1 << rng.between(11, 17);
+            if rng.chance(0.7) {
+                self.starve();
+            }
         }
         self
+    }
+
+    /// Leaves no memory for the state: each leaf is evicted as soon as it may be.
+    pub fn starve(&mut self) {
+        let limits = &mut self.checkpoints;
+        (limits.memory, limits.used, limits.changed_max) = (0, || 1, limits.changed_max.min(64 << 10));
     }
 
     fn draw_all(rng: &mut Rng) -> Swarm {

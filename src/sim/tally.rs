@@ -57,6 +57,10 @@ tally! {
     started_over,
     /// Leaves that were read with a blocking call.
     blocking_reads,
+    evicted_leaves,
+    repaired_leaves,
+    /// Bytes of differences that members have received.
+    received_bytes,
     installs,
     wraps,
     member_changes,
@@ -146,6 +150,9 @@ impl Tally {
         self.checkpoints += checkpoints.completed.read();
         self.checkpoints_abandoned += checkpoints.abandoned.read();
         self.blocking_reads += checkpoints.blocking_reads.read();
+        self.evicted_leaves += checkpoints.evicted_leaves.read();
+        self.repaired_leaves += checkpoints.repaired_leaves.read();
+        self.received_bytes += checkpoints.received_bytes.read();
         self.elections += counts.elections;
         self.alarms += counts.alarms;
         self.truncations += counts.cuts;
@@ -250,6 +257,9 @@ impl Tally {
             ("snapshots", self.snapshots),
             ("of them, checkpoints", self.checkpoints),
             ("checkpoints abandoned", self.checkpoints_abandoned),
+            ("leaves evicted", self.evicted_leaves),
+            ("leaves repaired by a peer", self.repaired_leaves),
+            ("bytes of differences", self.received_bytes),
             ("snapshot installs", self.installs),
             ("clusters raised to a new feature level", self.raised),
             ("log wraps", self.wraps),

@@ -175,7 +175,10 @@ impl World {
     }
 
     /// A world with these faults and sizes.
-    pub fn of(seed: u64, swarm: Swarm, mut rng: Rng) -> World {
+    pub fn of(seed: u64, mut swarm: Swarm, mut rng: Rng) -> World {
+        if crate::faults::STARVED.contains(&seed) {
+            swarm.starve();
+        }
         let members = swarm.voters;
         let mut net = VirtualNet::new(rng.fork());
         net.weather = swarm.weather.clone();

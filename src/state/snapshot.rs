@@ -109,6 +109,13 @@ pub enum Damaged {
     Short,
 }
 
+/// Counts the blocking reads of one slice. Returns true if the slice should end before the table's next record.
+fn has_read_enough(table: &Frozen, reads: &mut usize) -> bool {
+    const READS_MAX: usize = 32;
+    *reads += usize::from(table.may_block());
+    *reads > READS_MAX
+}
+
 impl From<Frozen> for Part {
     fn from(table: Frozen) -> Part {
         Part::Table(table)
@@ -160,6 +167,7 @@ impl View {
 
     /// Continues with at most `visits` records.
     pub fn advance(&mut self, visits: usize) -> Slice {
+        let mut reads = 0;
         for _ in 0..visits {
             let Some((realm, place, part)) = self.parts.last_mut() else {
                 if self.records > 0 {
@@ -175,6 +183,7 @@ impl View {
                 return Slice::Chunk(self.seal(CLOSE));
             };
             let next = match part {
+                Part::Table(table) if has_read_enough(table, &mut reads) => break,
                 Part::Table(table) => table.next(),
                 // Its blocks are separate chunks.
                 Part::Trail(_) if self.records > 0 => return Slice::Chunk(self.seal(RECORDS)),

@@ -117,10 +117,10 @@ fn checkpoint(now: &Value) -> String {
     match ["missing_leaves", "running_bytes", "running_done_bytes", "changed_bytes"]
         .map(|key| now[key].as_u64())
     {
-        [Some(missing @ 1..), ..] => format!("{missing} leaves to read"),
         [_, Some(whole @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / whole).min(100), bytes(whole))
         }
+        [Some(missing @ 1..), ..] => format!("{missing} leaves on disk only"),
         [.., Some(changed)] => format!("{} changed", bytes(changed)),
         _ => "-".into(),
     }

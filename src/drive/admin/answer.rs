@@ -218,6 +218,7 @@ pub fn shown(s: &Status, files: &Files) -> serde_json::Value {
             "lag_ms": s.disk_lag.as_millis(),
         },
         "checkpoint": s.checkpoint.iter().map(|number| (number.name.to_owned(), json!(number.value))).collect::<serde_json::Map<_, _>>(),
+        "damaged": s.damaged,
         "members": members,
         "plan": plan,
         "certificates": certificates.collect::<Vec<_>>(),

@@ -176,7 +176,23 @@ impl Found {
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
-        if status["checkpoint"]["damaged_strips"].as_u64() > Some(0) {
+        let counted = |name: &str| status["checkpoint"][name].as_u64().unwrap_or(0);
+        if counted("memory_used_bytes") > counted("memory_budget_bytes") {
+            self.add(
+                Grade::Warning,
+                format!("Node {id} takes more memory than its budget."),
+                "Compact the history, or raise --memory: history, leases, sessions and Consul's data cannot stay on disk.",
+            );
+        }
+        if counted("damaged_leaves") > 0 {
+            let places = status["damaged"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let (count, places) = (counted("damaged_leaves"), places.collect::<Vec<_>>().join(", "));
+            self.add(
+                Grade::Warning,
+                format!("Node {id} cannot read {count} of its leaves: {places}."),
+                "The node asks other members for them, and its log names their keys. Check the disk: it may lose more data.",
+            );
+        } else if counted("damaged_strips") > 0 {
             self.add(
                 Grade::Warning,
                 format!("The page files of node {id} are damaged."),

@@ -1,16 +1,19 @@
 //! Saves snapshots of the state slice by slice, and replaces the state by a snapshot or a checkpoint once that is loaded.
 
+use std::sync::Arc;
+
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Block, Index, Nanos, Origin};
+use quorate_journal::pages::Root;
 use quorate_journal::parcel::{Base, StoreIn};
 use quorate_journal::{Batch, flag};
 use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::{Ledger, Missing};
+use quorate_state::checkpoint::{Leaves, Ledger};
 use quorate_state::snapshot::Measure;
 
 use super::{Apply, Cursor};
-use crate::checkpoints::{Filling, Progress, Restored, Restoring};
-use crate::parcel::{ApplyOut, FrozenState, Pickup};
+use crate::checkpoints::{Restored, Restoring};
+use crate::parcel::{ApplyIn, ApplyOut, FrozenState, Pickup};
 use crate::snapshots::{Loading, Saving};
 
 /// The log above the snapshot, as it was found at the start.
@@ -22,7 +25,7 @@ pub(super) struct Replay {
     threshold: u64,
 }
 
-/// A state that is being loaded. Each load begins as that of a checkpoint, until the first page shows the format.
+/// A state that is being loaded.
 pub(super) enum Load {
     Checkpoint(Box<Restoring>),
     Snapshot(Box<Loading>),
@@ -38,6 +41,34 @@ impl Load {
 }
 
 impl Apply {
+    /// Takes a parcel about snapshots, checkpoints or leaves.
+    pub(super) fn take_storage(&mut self, parcel: ApplyIn) {
+        match parcel {
+            ApplyIn::Load { base, length, root, is_local } => self.load(base, length, root, is_local),
+            ApplyIn::SnapshotBytes { index, offset, block } => self.on_snapshot_bytes(index, offset, block),
+            ApplyIn::PagesBytes { ticket, bytes } => self.on_pages(ticket, &bytes),
+            ApplyIn::SnapshotWritten { index, ease } => {
+                if let Some(saving) = self.saving.as_mut().filter(|saving| saving.base().index == index) {
+                    saving.on_written(ease);
+                }
+            }
+            ApplyIn::SnapshotSealed { index, verified, root } => self.on_sealed(index, verified, root),
+            ApplyIn::Checkpoint { above } => self.checkpointer.want(above),
+            ApplyIn::Freeze(pickup) => self.pickups.push(pickup),
+            ApplyIn::StripWritten { index } => {
+                self.checkpointer.on_written(index);
+                self.transfers.on_written(index);
+            }
+            ApplyIn::StripDamaged(strip) => self.checkpointer.on_damaged(strip),
+            ApplyIn::Give { to, root, since, part } => self.give(to, root, since, part),
+            ApplyIn::Receive(next) => self.transfers.receive(next),
+            ApplyIn::Part(part) => self.on_part(part),
+            ApplyIn::AskLeaf { from, at, request } => self.lend_leaf(from, at, &request),
+            ApplyIn::Leaf { from, at, bytes } => self.on_lent_leaf(from, at, &bytes),
+            _ => unreachable!("the caller takes the other parcels"),
+        }
+    }
+
     /// Pages copied since the last call. Pages are copied only while a snapshot needs the old ones.
     pub(super) fn fresh_copies(&mut self) -> usize {
         if self.saving.is_none() {
@@ -83,12 +114,7 @@ impl Apply {
     /// A backup gets at least what this node knew to be decided when it started.
     pub(super) fn freeze_for_backups(&mut self) {
         self.pickups.retain(Pickup::is_awaited);
-        if !self.pickups.is_empty()
-            && self.is_between_batches()
-            && self.serves()
-            && self.is_open()
-            && self.filling.is_none()
-        {
+        if !self.pickups.is_empty() && self.is_between_batches() && self.serves() && self.is_open() {
             for pickup in self.pickups.drain(..) {
                 let [view, twin] = [(); 2].map(|()| self.machine.freeze(self.last.index));
                 pickup.leave(FrozenState { base: self.last, view, measure: Measure::new(twin) });
@@ -113,14 +139,20 @@ impl Apply {
         }
     }
 
-    pub(super) fn on_sealed(&mut self, index: Index, verified: bool) {
-        if let Some(news) = self.checkpointer.on_sealed(self.now, index, verified) {
-            return self.notify_order(news);
+    fn on_sealed(&mut self, index: Index, verified: bool, root: Option<Arc<Root>>) {
+        if self.checkpointer.running() == Some(index) {
+            let news = match root {
+                Some(root) => self.checkpointer.commit(self.now, root, &mut self.machine),
+                None => self.checkpointer.abandon(self.now),
+            };
+            self.paging.wake();
+            self.notify_order(ApplyOut::Store(StoreIn::Scrub(self.checkpointer.root.clone())));
+            return news.into_iter().for_each(|news| self.notify_order(news));
         }
         let Some(saving) = self.saving.take_if(|saving| saving.base().index == index) else { return };
         if verified {
             let (base, length) = (saving.base(), saving.length());
-            self.notify_order(ApplyOut::Snapshot { base, length });
+            self.notify_order(ApplyOut::Snapshot { base, length, root: None });
         } else {
             tracing::error!(%index, "a snapshot could not be written and read back; it is dropped, the log stays");
             self.notify_order(ApplyOut::SnapshotLost { index });
@@ -128,11 +160,45 @@ impl Apply {
     }
 
     /// Starts to load a snapshot. If the current state is newer, it is kept, because only a slot of the log was lost.
-    pub(super) fn load(&mut self, base: Base, length: u64, is_local: bool) {
-        let is_own = is_local && self.setup.roots.contains(&base.index);
-        let reader = self.setup.reader.clone().filter(|_| is_own && length > self.setup.limits.large);
-        self.loading = Some(Load::Checkpoint(Box::new(Restoring::new(base, length, is_own, reader))));
+    fn load(&mut self, base: Base, length: u64, root: Option<Arc<Root>>, is_local: bool) {
+        let Some(root) = root else {
+            self.loading = Some(Load::Snapshot(Box::new(Loading::new(base, length))));
+            return self.read_on();
+        };
+        if !self.stateless && base.index <= self.applied {
+            return self.keep_state(base);
+        }
+        if !is_local && self.checkpointer.is_tight() {
+            self.drop_state();
+        }
+        let (limits, fetch) = (self.setup.limits, self.setup.shelf(&root));
+        let leaves = match &self.setup.reader {
+            Some(reader) if is_local && reader.is_suspect() => Leaves::Check,
+            Some(_) if length > limits.large.min(limits.memory / 2) => Leaves::Leave,
+            _ => Leaves::Load,
+        };
+        match Restoring::new(base, root, leaves, fetch) {
+            Ok(restoring) => self.loading = Some(Load::Checkpoint(Box::new(restoring))),
+            Err(why) => self.fail_load(base, why, false),
+        }
         self.read_on();
+    }
+
+    /// The inner nodes of two states would not fit in memory.
+    fn drop_state(&mut self) {
+        let mut empty = Machine::new();
+        empty.succeed(&self.machine);
+        (self.stateless, self.transfers.has_dropped_state) = (true, true);
+        self.set_state(empty, None);
+    }
+
+    fn fail_load(&mut self, base: Base, why: String, foreign: bool) {
+        self.loading = None;
+        self.transfers.wants_all |= self.checkpointer.root.is_some();
+        if std::mem::take(&mut self.transfers.has_dropped_state) {
+            self.notify_order(ApplyOut::StateDropped);
+        }
+        self.notify_order(ApplyOut::LoadFailed { base, why, foreign });
     }
 
     fn read_on(&mut self) {
@@ -144,18 +210,25 @@ impl Apply {
         }
     }
 
-    pub(super) fn on_snapshot_bytes(&mut self, ticket: u64, index: Index, offset: u64, block: Block) {
-        match self.loading.as_mut().filter(|load| load.base().index == index) {
-            Some(Load::Checkpoint(restoring)) => {
-                let progress = restoring.take(ticket, block);
-                self.on_progress(progress);
-            }
-            Some(Load::Snapshot(loading)) if ticket == 0 => match loading.take(offset, block) {
+    fn on_snapshot_bytes(&mut self, index: Index, offset: u64, block: Block) {
+        if let Some(Load::Snapshot(loading)) = self.loading.as_mut().filter(|load| load.base().index == index)
+        {
+            match loading.take(offset, block) {
                 Ok(None) => self.read_on(),
-                Ok(Some(machine)) => self.replace_state(*machine, None, None),
+                Ok(Some(machine)) => {
+                    let base = loading.base();
+                    self.replace_state(base, *machine, None);
+                }
                 Err(why) => self.load_again(why),
-            },
-            _ => self.on_leaves(ticket, &block),
+            }
+        }
+    }
+
+    pub(super) fn on_restored_bytes(&mut self, ticket: u64, bytes: &[u8]) {
+        if let Some(Load::Checkpoint(restoring)) = &mut self.loading
+            && let (base, Err(why)) = (restoring.base, restoring.take(ticket, bytes))
+        {
+            self.fail_load(base, why, false);
         }
     }
 
@@ -166,68 +239,63 @@ impl Apply {
         self.loading = loading.again().map(|again| Load::Snapshot(Box::new(again)));
         match self.loading {
             Some(_) => self.read_on(),
-            None => self.notify_order(ApplyOut::LoadFailed { base, why, foreign }),
+            None => self.fail_load(base, why, foreign),
         }
     }
 
     /// Builds a slice of the tables of a checkpoint. Returns true if it has more to do at once.
     pub(super) fn restore_some(&mut self) -> bool {
         let Some(Load::Checkpoint(restoring)) = &mut self.loading else { return false };
-        let has_work = restoring.has_work();
-        if has_work {
-            let progress = restoring.work();
-            self.on_progress(progress);
+        let base = restoring.base;
+        let worked = restoring.work().inspect_err(|why| self.fail_load(base, why.clone(), false));
+        self.read_on();
+        let is_ready = |load: &mut Load| matches!(load, Load::Checkpoint(restoring) if restoring.is_ready());
+        if let Some(Load::Checkpoint(restoring)) = self.loading.take_if(is_ready) {
+            match restoring.finish() {
+                Ok(Restored { machine, ledger, root }) => {
+                    self.replace_state(base, machine, Some((ledger, root)))
+                }
+                Err(why) => self.fail_load(base, why, false),
+            }
         }
-        has_work
+        worked == Ok(true)
     }
 
-    fn on_progress(&mut self, progress: Result<Progress, String>) {
-        let Some(Load::Checkpoint(restoring)) = &self.loading else { return };
-        let (base, length) = (restoring.base, restoring.length);
-        match progress {
-            Ok(Progress::More) => {}
-            Ok(Progress::IsSnapshot) => {
-                self.loading = Some(Load::Snapshot(Box::new(Loading::new(base, length))))
-            }
-            Ok(Progress::Done(restored)) => {
-                let Restored { machine, ledger, missing } = *restored;
-                self.replace_state(machine, ledger, Some(missing));
-            }
-            Err(why) => {
-                self.loading = None;
-                self.notify_order(ApplyOut::LoadFailed { base, why, foreign: false });
-            }
+    fn keep_state(&mut self, base: Base) {
+        self.loading = None;
+        self.checkpointer.on_snapshot(base.index);
+        self.notify_order(ApplyOut::Loaded { base, applied: self.applied });
+    }
+
+    /// Ends all work on the current state. `from`: the checkpoint from which the new one was opened.
+    fn set_state(&mut self, machine: Machine, from: Option<(Ledger, Arc<Root>)>) {
+        self.machine = machine;
+        self.restart_read();
+        self.queue.clear();
+        self.at = Cursor::default();
+        let abandoned = self.checkpointer.on_loaded(self.now, from);
+        if let Some(index) = self.saving.take().map(|saving| saving.base().index).or(abandoned) {
+            self.notify_order(ApplyOut::SnapshotLost { index });
         }
-        self.read_on();
+        self.notify_order(ApplyOut::Store(StoreIn::Scrub(self.checkpointer.root.clone())));
+        self.restart_paging();
     }
 
     /// Replaces the state by the loaded one, unless the current state is newer.
-    fn replace_state(&mut self, mut machine: Machine, ledger: Option<Ledger>, missing: Option<Missing>) {
-        machine.succeed(&self.machine);
-        let base = self.loading.take().expect("the loader produced this machine").base();
+    fn replace_state(&mut self, base: Base, mut machine: Machine, from: Option<(Ledger, Arc<Root>)>) {
         tracing::info!(index = %base.index, "the state is loaded from its snapshot");
-        self.checkpointer.on_snapshot(base.index);
         if !self.stateless && base.index <= self.applied {
-            return self.notify_order(ApplyOut::Loaded { base, applied: self.applied });
+            return self.keep_state(base);
         }
-        self.machine = machine;
-        self.restart_read();
-        self.stateless = false;
-        self.queue.clear();
-        self.at = Cursor::default();
+        machine.succeed(&self.machine);
+        self.checkpointer.on_snapshot(base.index);
+        self.set_state(machine, from);
+        (self.loading, self.stateless, self.transfers.has_dropped_state, self.transfers.wants_all) =
+            (None, false, false, false);
         (self.applied, self.last) = (base.index, base);
         if planted::is(Bug::SkipAfterSnapshot) {
             self.applied = base.index.next();
         }
-        let is_own = ledger.is_some();
-        let abandoned = self.checkpointer.on_loaded(self.now, ledger);
-        if let Some(index) = self.saving.take().map(|saving| saving.base().index).or(abandoned) {
-            self.notify_order(ApplyOut::SnapshotLost { index });
-        }
-        if !is_own {
-            self.notify_order(ApplyOut::Store(StoreIn::PagesForget));
-        }
-        self.fill(missing.map(|missing| Filling::new(self.now, missing, self.setup.limits)));
         self.announce_level();
         self.ticks = self.ticks.max(base.ticks);
         self.machine.lead(self.ticks);

@@ -11,6 +11,7 @@ use quorate_state::RealmId;
 use quorate_state::table::KEYS_AHEAD;
 
 use super::Apply;
+use super::paging::Readiness;
 use crate::parcel::{Answers, EdgeOut, Reads};
 use crate::reads_after::ReadsAfter;
 
@@ -31,7 +32,7 @@ pub(super) struct Answering {
     mark: Mark,
     trees: Vec<Weak<Picture>>,
     /// The reads being answered, the next item of them, and the answers that are not sent yet.
-    parcel: Option<(Reads, usize)>,
+    pub parcel: Option<(Reads, usize)>,
     answers: Answers,
     /// The size of recent answers in bytes: so much is reserved for each of the next ones.
     answer_bytes: usize,
@@ -103,6 +104,11 @@ impl Apply {
         }
         if !self.answer_on() {
             return false;
+        }
+        while let Some(reads) = self.paging.resumed.pop() {
+            if !self.answer(reads) {
+                return false;
+            }
         }
         for lane in 0..self.lanes.edges.len() {
             if !self.answer_ready(lane) {
@@ -196,8 +202,14 @@ impl Apply {
             if at.is_multiple_of(KEYS_AHEAD) && self.reads.mark.at.is_none() {
                 self.prefetch_reads(&reads, at);
             }
-            if self.reads.mark.at.is_none() && !self.has_leaves_for(&reads, at) {
-                break false;
+            match self.reads.mark.at.is_none().then(|| self.prepare_query(&reads, at)) {
+                Some(Readiness::Waits) => break false,
+                Some(Readiness::Parked) => {
+                    self.reads.mark.spend(1, 0);
+                    at += 1;
+                    continue;
+                }
+                Some(Readiness::Ready) | None => {}
             }
             let (item, query) = (reads.items[at], reads.query(at));
             // Begun in an earlier turn: this turn's whole share is for it.
@@ -243,7 +255,9 @@ impl Apply {
     /// Whether there are reads that could be answered now, if the last turn had had the time.
     pub(super) fn owes_answers(&self) -> bool {
         let waiting = self.waiting.first_key_value();
-        self.reads.parcel.is_some() || waiting.is_some_and(|(index, _)| *index <= self.applied)
+        self.reads.parcel.is_some()
+            || !self.paging.resumed.is_empty()
+            || waiting.is_some_and(|(index, _)| *index <= self.applied)
     }
 
     /// Whether there are reads that must be answered before another command is applied.

@@ -51,7 +51,7 @@ impl Order {
             self.timings.on_proposed(now, index, waited);
         }
         // Another snapshot of the same state would not make room.
-        let needs_space = self.space.is_log_full() && self.snapshots.length(self.replica.last()).is_none();
+        let needs_space = self.space.is_log_full() && self.snapshots.file(self.replica.last()).is_none();
         let is_needed = !self.has_checkpoints() && self.snapshots.is_due(&self.limits)
             || needs_space
             || self.space.is_exhausted()

@@ -6,7 +6,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::parcel::StoreIn;
 use quorate_observe::Published;
-use quorate_replica::{Effect, Msg};
+use quorate_replica::{DIFFERENCE, Effect, Msg};
 
 use crate::order::digests::Verdict;
 use crate::order::{Order, OrderLimits};
@@ -58,7 +58,8 @@ impl Order {
             match effect {
                 Effect::Send { to, msg: Msg::Offer { epoch, leads, base, config, config_at, .. } } => {
                     // Without a file there is nothing to offer yet; the follower is probed again.
-                    if let Some(length) = self.snapshots.length(base.index) {
+                    if let Some((length, root)) = self.snapshots.file(base.index) {
+                        let length = if root.is_some() { DIFFERENCE } else { length };
                         self.outbox.push((to, Msg::Offer { epoch, leads, base, length, config, config_at }));
                     }
                 }
@@ -78,10 +79,15 @@ impl Order {
                     }
                 }
                 Effect::ReadFailed { id } => self.reads.failed(id),
+                Effect::Receive(base) => self.begin_receiving(base),
+                Effect::Part(bytes) => self.lanes.apply.0.post(ApplyIn::Part(bytes)),
                 Effect::Load { base, length } => {
-                    self.snapshots.add(base.index, length);
+                    let root = self.transfers.sealed.take();
+                    let length = root.as_ref().map_or(length, |root| root.bytes());
+                    self.end_receiving(base.index);
+                    self.snapshots.add(base.index, length, root.clone());
                     self.feed.set_loading(true);
-                    self.lanes.apply.0.post(ApplyIn::Load { base, length, is_local: false });
+                    self.lanes.apply.0.post(ApplyIn::Load { base, length, root, is_local: false });
                 }
                 Effect::Rebased { base, old } => {
                     self.snapshots.on_rebased(base, old);
@@ -94,6 +100,7 @@ impl Order {
                     self.lanes.store.0.post(StoreIn::SnapshotRemove { index });
                 }
                 Effect::Discard(index) => {
+                    self.end_receiving(index);
                     self.snapshots.remove(index);
                     self.lanes.store.0.post(StoreIn::SnapshotDrop { index });
                 }
@@ -160,6 +167,7 @@ impl Order {
             self.notify_edges(|| EdgeOut::Standing(standing.clone()));
             self.lanes.apply.0.post(ApplyIn::Standing(standing));
         }
+        self.space.set_alone(self.has_checkpoints() && self.replica.config().members().len() == 1);
         self.replica.set_capacity(self.space.capacity());
         if now >= self.check_at {
             self.check_at = now.plus(Nanos::from_millis(10));

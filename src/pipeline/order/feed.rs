@@ -12,6 +12,8 @@ use crate::parcel::ApplyIn;
 
 /// The maximum number of log reads in flight for apply. Together they cover half of the read-ahead limit.
 const FETCHES: usize = 8;
+/// Apply holds at most this many times the read-ahead limit, and as much again waits in memory.
+const QUEUED: usize = 2;
 
 /// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a
 /// snapshot. The read-ahead is bounded.
@@ -23,6 +25,8 @@ pub struct Feed {
     fed: Index,
     /// The last batch that was requested from the store.
     requested: Index,
+    /// The last batch that was dropped from memory because apply is far behind.
+    forgotten: Index,
     /// The number of log reads in flight.
     fetches: usize,
     at_limit: bool,
@@ -32,7 +36,15 @@ pub struct Feed {
 impl Feed {
     /// Starts above the log's base, whose snapshot must be loaded first.
     pub fn new(base: Index) -> Feed {
-        Feed { applied: base, fed: base, requested: base, fetches: 0, at_limit: false, loading: base.0 > 0 }
+        Feed {
+            applied: base,
+            fed: base,
+            requested: base,
+            forgotten: base,
+            fetches: 0,
+            at_limit: false,
+            loading: base.0 > 0,
+        }
     }
 
     pub fn applied(&self) -> Index {
@@ -109,6 +121,10 @@ impl Order {
         let commit = if planted::is(Bug::ApplyUncommitted) { log.last() } else { self.replica.commit() };
         feed.at_limit = false;
         while feed.fed < commit && !feed.loading && self.lanes.apply.0.room() > 8 {
+            if log.bytes(feed.applied, feed.fed) >= QUEUED * self.limits.feed_bytes {
+                feed.at_limit = true;
+                break;
+            }
             let batches = feed.take(log, commit, self.limits.feed);
             if batches.is_empty() {
                 feed.read_ahead(log, commit, self.limits.feed_bytes, &mut self.lanes.store.0);
@@ -123,6 +139,15 @@ impl Order {
             self.lanes.apply.0.post(ApplyIn::Committed(batches));
         }
         self.replica.evict(feed.fed);
+        // An apply stage that waits for its disk may fall far behind. Its batches then wait on the disk, too.
+        feed.forgotten = feed.forgotten.max(feed.fed);
+        while feed.forgotten < commit.min(self.replica.durable()) {
+            feed.forgotten = feed.forgotten.next();
+            let waiting = self.replica.log().bytes(feed.fed, feed.forgotten);
+            if waiting > QUEUED * self.limits.feed_bytes && feed.forgotten > feed.requested {
+                self.replica.forget(feed.forgotten);
+            }
+        }
     }
 }
 

@@ -11,12 +11,10 @@ impl Order {
     /// Loads the newest snapshot that has not failed to load; the decided batches above it are applied after that. Returns false
     /// if there is none left.
     pub(super) fn load_next(&mut self) -> bool {
-        let next = self.snapshots.next_to_load();
-        if let Some((base, length)) = next {
-            self.feed.set_loading(true);
-            self.lanes.apply.0.post(ApplyIn::Load { base, length, is_local: true });
-        }
-        next.is_some()
+        let Some((base, length, root)) = self.snapshots.next_to_load() else { return false };
+        self.feed.set_loading(true);
+        self.lanes.apply.0.post(ApplyIn::Load { base, length, root, is_local: true });
+        true
     }
 
     /// Falls back to another snapshot of this disk, to the log from its first batch on, or to a peer's snapshot.

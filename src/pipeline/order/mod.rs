@@ -19,6 +19,7 @@ mod snapshots;
 mod status;
 mod stopping;
 mod timings;
+mod transfers;
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
-use quorate_journal::parcel::{Base, StoreIn, StoreOut};
+use quorate_journal::parcel::{StoreIn, StoreOut};
 use quorate_observe::Throttle;
 use quorate_replica::{Effect, Msg, PART, Replica};
 
@@ -41,9 +42,11 @@ use self::room::Space;
 use self::snapshots::Snapshots;
 use self::stopping::Stopping;
 use self::timings::Timings;
+use self::transfers::Transfers;
 use crate::lane::{self, Rx, Tx};
 use crate::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
 use crate::peer::{PeerIn, PeerOut};
+use crate::snapshot_files::Found;
 use crate::volume::Volume;
 
 /// Limits of the order stage. Some depend on the size of the log.
@@ -124,11 +127,6 @@ pub struct OrderLanes {
 /// The ticket of fetches for this node's own apply. For a peer, the ticket is the peer's id.
 const FOR_APPLY: u64 = 0;
 
-/// Whether a read with this ticket is for a peer. Apply's reads of checkpoints have higher tickets.
-pub(crate) fn is_for_peer(ticket: u64) -> bool {
-    (1..=u64::from(u8::MAX)).contains(&ticket)
-}
-
 /// The order stage. It owns the node's [`Replica`] and connects it to the other stages.
 #[derive(Debug)]
 pub struct Order {
@@ -150,6 +148,7 @@ pub struct Order {
     level: Level,
     digests: Digests,
     snapshots: Snapshots,
+    transfers: Transfers,
     space: Space,
 
     // Output.
@@ -174,10 +173,10 @@ impl Order {
         replica: Replica,
         limits: OrderLimits,
         lanes: OrderLanes,
-        snapshot_files: Vec<(Base, u64)>,
+        snapshot_files: Vec<Found>,
     ) -> Order {
         let base = replica.log().base();
-        let newest = snapshot_files.last().map(|(base, _)| base.index);
+        let newest = snapshot_files.last().map(|(base, ..)| base.index);
         let mut order = Order {
             limits,
             lanes,
@@ -190,6 +189,7 @@ impl Order {
             level: Level::FIRST,
             digests: Digests::default(),
             snapshots: Snapshots::new(snapshot_files, replica.log().bytes_above(base.index)),
+            transfers: Transfers::default(),
             space: Space::new(),
             effects: Vec::new(),
             outbox: Vec::new(),
@@ -341,15 +341,10 @@ impl Order {
             Msg::Changed { id, verdict } => self.on_changed(id, verdict),
             Msg::Gone { ids } => self.notify_edges(|| EdgeOut::Gone(ids.clone())),
             Msg::Digest { index, digest } => self.compare(from, index, digest),
-            // A follower may continue its fetch whichever node leads by now.
-            Msg::Want { index, offset, .. } => {
-                self.replica.on_want(now, from, index);
-                if let Some(length) = self.snapshots.length(index).filter(|&length| offset < length) {
-                    let len = PART.min((length - offset) as usize);
-                    let ticket = u64::from(from.0);
-                    self.lanes.store.0.post(StoreIn::SnapshotRead { ticket, index, offset, len });
-                }
-            }
+            Msg::Want { index, offset, .. } => self.on_want(now, from, index, offset),
+            Msg::Pull { index, since, offset, .. } => self.on_pull(now, from, (index, since), offset),
+            Msg::AskLeaf { at, request } => self.lanes.apply.0.post(ApplyIn::AskLeaf { from, at, request }),
+            Msg::HaveLeaf { at, bytes } => self.lanes.apply.0.post(ApplyIn::Leaf { from, at, bytes }),
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
@@ -379,21 +374,19 @@ impl Order {
                 }
                 StoreOut::Repaired { index } => self.replica.on_repaired(now, index),
                 StoreOut::Restarted { .. } => self.replica.on_restarted(now),
-                StoreOut::SnapshotSealed { index, verified } => {
-                    if !self.replica.on_fetched_snapshot(now, index, verified) {
-                        self.lanes.apply.0.post(ApplyIn::SnapshotSealed { index, verified });
-                    }
-                }
+                StoreOut::Rooted(root) => self.on_rooted(now, root),
+                StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
                 StoreOut::SnapshotWritten { index, ease } => {
                     self.replica.on_part_written(index);
                     self.lanes.apply.0.post(ApplyIn::SnapshotWritten { index, ease });
                 }
                 StoreOut::StripWritten { index } => self.lanes.apply.0.post(ApplyIn::StripWritten { index }),
-                StoreOut::StripDamaged { number } => {
-                    self.lanes.apply.0.post(ApplyIn::StripDamaged { number })
+                StoreOut::StripDamaged(strip) => self.lanes.apply.0.post(ApplyIn::StripDamaged(strip)),
+                StoreOut::PagesBytes { ticket, bytes } => {
+                    self.lanes.apply.0.post(ApplyIn::PagesBytes { ticket, bytes })
                 }
-                StoreOut::SnapshotBytes { ticket, index, offset, block } if !is_for_peer(ticket) => {
-                    self.lanes.apply.0.post(ApplyIn::SnapshotBytes { ticket, index, offset, block });
+                StoreOut::SnapshotBytes { ticket: FOR_APPLY, index, offset, block } => {
+                    self.lanes.apply.0.post(ApplyIn::SnapshotBytes { index, offset, block });
                 }
                 StoreOut::SnapshotBytes { ticket, index, offset, block } if block.is_empty() => {
                     tracing::error!(%index, offset, peer = ticket, "this snapshot cannot be read for a peer");
@@ -444,8 +437,17 @@ impl Order {
                     self.replica.on_saving(index);
                     self.carry_out(now);
                 }
-                ApplyOut::Snapshot { base, length } => {
-                    self.snapshots.add(base.index, length);
+                ApplyOut::Receiving(life, news) => self.on_receiving(now, life, news),
+                ApplyOut::Part { to, index, part, bytes } => {
+                    let (epoch, offset) = (self.replica.promised(), part * PART as u64);
+                    self.outbox.push((to, Msg::Part { epoch, index, offset, bytes }));
+                }
+                ApplyOut::CannotGive { index } => self.replica.on_unreadable_snapshot(now, index),
+                ApplyOut::AskLeaf { at, request } => self.send_to_others(&Msg::AskLeaf { at, request }),
+                ApplyOut::Leaf { to, at, bytes } => self.outbox.push((to, Msg::HaveLeaf { at, bytes })),
+                ApplyOut::StateDropped => self.replica.on_state_dropped(now),
+                ApplyOut::Snapshot { base, length, root } => {
+                    self.snapshots.add(base.index, length, root);
                     self.snapshots.end_request();
                     self.space.postpone_transfer(now);
                     self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
@@ -475,10 +477,8 @@ impl Order {
                 }
                 ApplyOut::Gone { to, ids } => self.outbox.push((to, Msg::Gone { ids })),
                 ApplyOut::Digest { index, digest } => {
-                    let me = self.replica.me();
-                    let others = self.replica.config().members().iter().map(|m| m.id).filter(|&id| id != me);
-                    self.outbox.extend(others.map(|id| (id, Msg::Digest { index, digest })));
-                    self.compare(me, index, digest);
+                    self.send_to_others(&Msg::Digest { index, digest });
+                    self.compare(self.replica.me(), index, digest);
                 }
                 ApplyOut::Level(level) => {
                     tracing::info!(node = %self.replica.me(), "the cluster is at feature level {level}");

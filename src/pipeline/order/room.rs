@@ -45,6 +45,10 @@ impl Space {
         self.volume.clone()
     }
 
+    pub fn set_alone(&mut self, is_alone: bool) {
+        self.volume.is_alone.set(is_alone.into());
+    }
+
     pub fn set_crowded(&mut self, crowded: bool) {
         self.crowded = crowded;
     }
@@ -88,7 +92,7 @@ impl Space {
     /// Bytes of state that this disk can hold. 0 means that a write found no room, and only another attempt can show whether
     /// there is some now. A measurement never gives 0, since it is repeated anyway.
     pub fn capacity(&self) -> u64 {
-        if self.crowded { 0 } else { self.volume.state.read().max(1) }
+        if self.crowded { 0 } else { self.volume.state_max().max(1) }
     }
 
     /// How long to wait after a snapshot that found no room: several times as long as writing one takes.

@@ -1,21 +1,24 @@
 //! Which snapshots this node has, when the next one is due, and how much log is kept below them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use quorate_base::{Index, Nanos};
+use quorate_journal::pages::Root;
 use quorate_journal::parcel::Base;
 
 use super::OrderLimits;
+use crate::snapshot_files::Found;
 
 /// Bytes of log for each byte of the last snapshot, before the next one is due.
 const LOG_PER_SNAPSHOT: u64 = 6;
 
 #[derive(Debug)]
 pub struct Snapshots {
-    /// The lengths of the sealed snapshot files.
-    lengths: BTreeMap<Index, u64>,
+    /// The sealed snapshot files, each with its length. For a root, that is the size of its checkpoint.
+    files: BTreeMap<Index, (u64, Option<Arc<Root>>)>,
     /// Snapshots that the state can be loaded from at the start; the next one to try is the last.
-    to_load: Vec<(Base, u64)>,
+    to_load: Vec<Found>,
     /// Bytes that the log has taken, as the store counts them, and the same when each of the last snapshots was due.
     log_bytes: u64,
     due: VecDeque<(Index, u64)>,
@@ -31,9 +34,9 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// `files`: those that the state can be loaded from, the newest last. `log_bytes`: bytes of log above the last one.
-    pub fn new(files: Vec<(Base, u64)>, log_bytes: u64) -> Snapshots {
+    pub fn new(files: Vec<Found>, log_bytes: u64) -> Snapshots {
         Snapshots {
-            lengths: files.iter().map(|(base, length)| (base.index, *length)).collect(),
+            files: files.iter().map(|(base, length, root)| (base.index, (*length, root.clone()))).collect(),
             to_load: files,
             log_bytes,
             due: VecDeque::new(),
@@ -44,21 +47,21 @@ impl Snapshots {
         }
     }
 
-    pub fn add(&mut self, index: Index, length: u64) {
-        self.lengths.insert(index, length);
+    pub fn add(&mut self, index: Index, length: u64, root: Option<Arc<Root>>) {
+        self.files.insert(index, (length, root));
     }
 
     pub fn remove(&mut self, index: Index) {
-        self.lengths.remove(&index);
+        self.files.remove(&index);
     }
 
-    pub fn length(&self, index: Index) -> Option<u64> {
-        self.lengths.get(&index).copied()
+    pub fn file(&self, index: Index) -> Option<(u64, Option<Arc<Root>>)> {
+        self.files.get(&index).cloned()
     }
 
     /// 0: there is none.
     pub fn newest(&self) -> Index {
-        self.lengths.last_key_value().map_or(Index(0), |(index, _)| *index)
+        self.files.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
     pub fn is_requested(&self) -> bool {
@@ -82,7 +85,7 @@ impl Snapshots {
         self.not_before = until;
     }
 
-    pub fn next_to_load(&mut self) -> Option<(Base, u64)> {
+    pub fn next_to_load(&mut self) -> Option<Found> {
         self.to_load.pop()
     }
 
@@ -112,7 +115,7 @@ impl Snapshots {
 
     /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
-        let last = self.lengths.last_key_value().map_or(0, |(_, &length)| length);
+        let last = self.files.last_key_value().map_or(0, |(_, (length, _))| *length);
         let due = limits.snapshot_bytes.max(LOG_PER_SNAPSHOT * last).min(limits.snapshot_most);
         self.log_bytes - self.due.back().map_or(0, |&(_, bytes)| bytes) > due
     }

@@ -23,7 +23,7 @@ impl Order {
         let saves = Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.stopping = Some(Stopping { since: now, saves });
         if let Some(index) = saves {
-            self.lanes.store.0.post(StoreIn::Hurry);
+            self.lanes.store.0.post(StoreIn::Hurry { index: None });
             self.lanes.apply.0.post(ApplyIn::Checkpoint { above: index.prev() });
         }
         if self.replica.is_leader()

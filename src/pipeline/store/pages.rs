@@ -1,6 +1,6 @@
 //! Page files: writes the strips of a checkpoint into free places, and then its root.
 //!
-//! A place is free when no root on the disk lists it, the state does not build on it, and no write to it is in flight. So the
+//! A place is free when no root lists it that is on the disk or still in use, and no write to it is in flight. So the
 //! store keeps no free list on disk, and a crash at any moment leaves every root intact.
 
 mod pace;
@@ -8,7 +8,7 @@ mod reads;
 mod release;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use pace::Pace;
 use quorate_base::planted::{self, Bug};
@@ -17,10 +17,11 @@ use quorate_base::{Block, Index, Nanos, sum};
 use quorate_journal::pages::{Root, Strip, locate, places_per_file};
 use quorate_journal::parcel::{Base, StoreIn, StoreOut};
 use quorate_journal::snapshot;
-use reads::{Gather, Scrubber};
+use reads::Gather;
+pub use reads::Scrubber;
 
-use super::Store;
 use super::ops::Op;
+use super::{Store, snapshots};
 use crate::snapshot_files::PageFiles;
 
 /// Strips that are being written or read back. A log write may have to wait for all of them.
@@ -52,20 +53,21 @@ pub(super) struct Pages {
     busy: BTreeSet<u32>,
     /// The roots whose files exist, or may exist.
     roots: BTreeMap<File, Arc<Root>>,
+    /// All roots that may still be in use: by the state, by a picture, or for a peer. Their files may be gone.
+    used: Vec<Weak<Root>>,
     /// Snapshot files that may be roots, but were not read at the start.
     unread: Vec<File>,
     /// A fetch has begun since the last checkpoint, so places that become free are released.
     has_fetched: bool,
     /// The releases in flight. No strip is written meanwhile.
     releases: usize,
-    /// The checkpoint on which the state in memory builds. Its root file may be gone.
+    /// The checkpoint on which the state in memory builds.
     current: Option<Arc<Root>>,
     attempt: Option<Attempt>,
     lives: u32,
     /// The process is about to end: strips are written at full speed.
     hurries: bool,
     gathers: BTreeMap<u64, Gather>,
-    next_gather: u64,
     scrubber: Scrubber,
 }
 
@@ -75,6 +77,8 @@ struct Attempt {
     life: u32,
     /// Each strip is read back before it counts as written.
     verifies: bool,
+    hurries: bool,
+    on: Option<Arc<Root>>,
     queue: VecDeque<(u64, Block)>,
     /// The strips that were started, in order.
     strips: Vec<Strip>,
@@ -82,18 +86,20 @@ struct Attempt {
 }
 
 impl Pages {
-    pub fn new(strip_bytes: u64, found: PageFiles) -> Pages {
+    pub fn new(strip_bytes: u64, found: PageFiles, scrubber: Scrubber) -> Pages {
         let per_file = places_per_file(strip_bytes);
         let ends = found.files.iter().map(|&(nth, len)| nth * per_file + len.div_ceil(strip_bytes) as u32);
         let listed = found.roots.iter().flat_map(|(_, root)| &root.strips).map(|strip| strip.place + 1);
         let newest = found.roots.last().filter(|_| planted::is(Bug::StripsOfNewestRoot));
         Pages {
             strip_bytes,
-            current: newest.map(|(_, root)| Arc::new(root.clone())),
+            current: newest.map(|(_, root)| root.clone()),
+            used: found.roots.iter().map(|(_, root)| Arc::downgrade(root)).collect(),
+            scrubber,
             places: ends.chain(listed).max().unwrap_or(0),
             unread: found.unread,
             files: found.files.iter().map(|file| file.0).collect(),
-            roots: found.roots.into_iter().map(|(file, root)| (file, Arc::new(root))).collect(),
+            roots: found.roots.into_iter().collect(),
             ..Pages::default()
         }
     }
@@ -129,14 +135,11 @@ impl Pages {
         }
     }
 
-    /// The state was loaded from this file, or saved in it.
-    fn on_kept(&mut self, file: File) {
-        let is_ignored = |root: &Root| {
-            planted::is(Bug::StripsOfNewestRoot)
-                && self.current.as_ref().is_some_and(|old| old.index > root.index)
-        };
-        if let Some(root) = self.roots.get(&file).filter(|root| !is_ignored(root)) {
-            self.current = Some(root.clone());
+    fn set_current(&mut self, root: Option<Arc<Root>>) {
+        let is_older =
+            self.current.as_ref().zip(root.as_ref()).is_some_and(|(old, new)| old.index > new.index);
+        if !(is_older && planted::is(Bug::StripsOfNewestRoot)) {
+            self.current = root;
         }
     }
 
@@ -148,7 +151,8 @@ impl Pages {
     /// The free places, in descending order.
     fn unheld(&self) -> Vec<u32> {
         let mut is_held = vec![false; self.places as usize];
-        let roots = self.roots.values().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current);
+        let used: Vec<_> = self.used.iter().filter_map(Weak::upgrade).collect();
+        let roots = used.iter().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current);
         let written = self.attempt.iter().flat_map(|attempt| &attempt.strips);
         let strips = roots.flat_map(|root| &root.strips).chain(written);
         for place in strips.map(|strip| strip.place).chain(self.busy.iter().copied()) {
@@ -168,11 +172,6 @@ impl Store {
     /// Takes a parcel for snapshot files, of which some are roots, or gives it back because it must wait.
     pub(super) fn accept_snapshot(&mut self, parcel: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match parcel {
-            StoreIn::SnapshotRead { ticket, index, offset, len }
-                if self.read_image(self.snapshots.name(index), ticket, offset, len, disk) =>
-            {
-                return None;
-            }
             StoreIn::SnapshotChunk { index, offset: 0, .. }
                 if self.snapshots.may_begin(index, &mut self.ops, disk) =>
             {
@@ -180,13 +179,31 @@ impl Store {
                 self.pages.has_fetched = true;
                 self.release_free_places(disk);
             }
-            StoreIn::SnapshotKeep { index } => self.pages.on_kept(self.snapshots.name(index)),
             StoreIn::SnapshotDrop { index } if self.pages.cancel(index) => {
                 self.out.push_back(StoreOut::SnapshotSealed { index, verified: false });
             }
             _ => {}
         }
         self.snapshots.accept(parcel, &mut self.ops, disk)
+    }
+
+    /// An operation on a snapshot file has completed.
+    pub(super) fn on_snapshot(
+        &mut self,
+        op: (Index, u32, snapshots::Step),
+        result: Result<Option<Block>, DiskFault>,
+        disk: &mut impl Disk,
+    ) {
+        if let snapshots::Step::Leave(file) = op.2 {
+            self.on_snapshot_removed(file, disk);
+        }
+        let before = self.out.len();
+        self.snapshots.on_disk(op, result, &mut self.ops, disk, &mut self.out);
+        if let Some(StoreOut::SnapshotSealed { index, verified: true }) = self.out.get(before)
+            && let Some(root) = self.pages.roots.get(&self.snapshots.name(*index))
+        {
+            self.out.insert(before, StoreOut::Rooted(root.clone()));
+        }
     }
 
     /// Takes a parcel for checkpoints, or gives it back because it must wait.
@@ -197,7 +214,7 @@ impl Store {
         disk: &mut impl Disk,
     ) -> Option<StoreIn> {
         match parcel {
-            StoreIn::CheckpointBegin { index, whole, allowance } => {
+            StoreIn::CheckpointBegin { index, whole, allowance, on } => {
                 // Checkpoints that follow each other closely take much of the disk's time. If peers can replace a damaged one,
                 // the scrubber reads them back later.
                 let verifies = allowance.is_none() || self.log.sup().marks.config.majority() == 1;
@@ -206,7 +223,10 @@ impl Store {
                 let pages = &mut self.pages;
                 pages.lives += 1;
                 let (life, queue, strips) = (pages.lives, VecDeque::new(), Vec::new());
-                pages.attempt = Some(Attempt { index, life, verifies, queue, strips, pace });
+                let on =
+                    if planted::is(Bug::StripsOfNewestRoot) { on.and(pages.current.clone()) } else { on };
+                pages.attempt =
+                    Some(Attempt { index, life, verifies, hurries: false, on, queue, strips, pace });
                 // The state has come from a snapshot file, which stays until this checkpoint has replaced it.
                 if pages.current.is_none() {
                     self.release_free_places(disk);
@@ -227,9 +247,15 @@ impl Store {
                 }
                 self.write_root(base, &strips, manifest, disk);
             }
-            StoreIn::PagesRead { ticket, at, len } => self.read_stream(ticket, at, len, disk),
-            StoreIn::PagesForget => self.pages.current = None,
-            StoreIn::Hurry => self.pages.hurries = true,
+            StoreIn::PagesRead { ticket, root, at, len } => self.read_stream(ticket, root, at, len, disk),
+            StoreIn::Scrub(root) => self.pages.set_current(root),
+            StoreIn::Hurry { index: None } => self.pages.hurries = true,
+            StoreIn::Hurry { index } => {
+                self.pages
+                    .attempt
+                    .iter_mut()
+                    .for_each(|attempt| attempt.hurries |= index == Some(attempt.index));
+            }
             _ => unreachable!("only parcels for checkpoints come here"),
         }
         None
@@ -238,20 +264,26 @@ impl Store {
     fn write_root(&mut self, base: Base, numbers: &[u64], manifest: Vec<u8>, disk: &mut impl Disk) {
         let (pages, index) = (&mut self.pages, base.index);
         let attempt = pages.attempt.take().expect("the caller has checked it");
-        let mut known = pages.current.iter().flat_map(|root| &root.strips).chain(&attempt.strips);
+        let mut known = attempt.on.iter().flat_map(|root| &root.strips).chain(&attempt.strips);
         let strips = numbers.iter().map(|number| {
             *known
                 .find(|strip| strip.number == *number)
                 .expect("a strip is in the previous checkpoint, or was just written")
         });
-        let root = Root { index, strip_bytes: pages.strip_bytes, strips: strips.collect(), manifest };
+        let root =
+            Arc::new(Root { index, strip_bytes: pages.strip_bytes, strips: strips.collect(), manifest });
         pages.scrubber.unchecked.retain(|number| root.strip(*number).is_some());
         if !attempt.verifies {
             pages.scrubber.unchecked.extend(attempt.strips.iter().map(|strip| strip.number));
         }
         let file =
             self.snapshots.write_whole(index, root.encode(), snapshot::seal(&base), &mut self.ops, disk);
-        pages.roots.insert(file, Arc::new(root));
+        pages.used.retain(|root| root.strong_count() > 0);
+        pages.used.push(Arc::downgrade(&root));
+        if planted::is(Bug::ReceivedBeforeDurable) {
+            self.out.push_back(StoreOut::Rooted(root.clone()));
+        }
+        pages.roots.insert(file, root);
         pages.has_fetched = false;
     }
 
@@ -266,7 +298,7 @@ impl Store {
             && pages.releases == 0
         {
             let due = attempt.pace.due(attempt.strips.len() as u64 * size, self.log.taken());
-            if due > now && !pages.hurries {
+            if due > now && !pages.hurries && !attempt.hurries {
                 return due.min(scrub_at);
             }
             let place = pages.free.last().copied().unwrap_or(pages.places);

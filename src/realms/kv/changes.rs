@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use super::ops::{Bounds, Record};
 use super::picture::Picture;
-use super::store::{Change, KEYS, Revision};
+use super::store::{Change, KEYS, Revision, Store};
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug)]
@@ -50,16 +50,41 @@ impl Walk {
 
 impl Picture {
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
-    pub fn walk(&self, walk: &mut Walk, visits: &mut usize, mut each: impl FnMut(&Past<'_>)) -> bool {
+    pub fn walk(&self, walk: &mut Walk, visits: &mut usize, each: impl FnMut(&Past<'_>)) -> bool {
+        *visits = self.visits(*visits);
+        self.slice(|store| store.walk(walk, visits, each))
+    }
+
+    /// Whether this change produced the version that its key has at `revision`.
+    pub fn is_newest(&self, past: &Past<'_>, revision: u64) -> bool {
+        let key = past.record.key;
+        let is_it = |store: &Store| {
+            store.at(key, revision).is_some_and(|now| (now.modified(), now.sub()) == past.revision)
+        };
+        !past.is_deletion
+            && if self.store.tables[KEYS].is_away(key) { self.slice(is_it) } else { is_it(&self.store) }
+    }
+
+    /// Every lease with its granted TTL in seconds.
+    pub fn all_leases(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.store.tables[super::LEASES].ascend(Bound::Unbounded).filter_map(|(key, value)| {
+            let id = key.to_vec().try_into().map(u64::from_be_bytes).ok()?;
+            Some((id, super::lease::Term::decode(value)?.ttl_s))
+        })
+    }
+}
+
+impl Store {
+    fn walk(&self, walk: &mut Walk, visits: &mut usize, mut each: impl FnMut(&Past<'_>)) -> bool {
         while *visits > 0 {
             match std::mem::take(&mut walk.stage) {
                 Stage::Begin => {
-                    walk.first = self.store.first_of(self.store.compacted + 1);
+                    walk.first = self.first_of(self.compacted + 1);
                     walk.stage = Stage::Gather(Vec::new());
                 }
                 Stage::Gather(from) => {
-                    let bounds = Bounds { revision: self.store.compacted, ..Bounds::default() };
-                    let next = self.store.scan((&from, &[0]), bounds.revision, visits, |key, version| {
+                    let bounds = Bounds { revision: self.compacted, ..Bounds::default() };
+                    let next = self.scan((&from, &[0]), bounds.revision, visits, |key, version| {
                         walk.older.push(((version.modified(), version.sub()), key.into()));
                         true
                     });
@@ -72,7 +97,7 @@ impl Picture {
                     };
                 }
                 Stage::Link(mut at) => {
-                    for entry in self.store.trail.from(at).take(*visits) {
+                    for entry in self.trail.from(at).take(*visits) {
                         walk.next.push(0);
                         if let Some(older) = entry.follows.and_then(|older| older.checked_sub(walk.first)) {
                             walk.next[older as usize] = (entry.number - walk.first - older) as u32;
@@ -80,7 +105,7 @@ impl Picture {
                         at = entry.number + 1;
                         *visits -= 1;
                     }
-                    walk.stage = if at >= self.store.trail.end() { Stage::Older(0) } else { Stage::Link(at) };
+                    walk.stage = if at >= self.trail.end() { Stage::Older(0) } else { Stage::Link(at) };
                 }
                 Stage::Older(at) => {
                     let Some((revision, key)) = walk.older.get(at) else {
@@ -89,17 +114,17 @@ impl Picture {
                     };
                     walk.stage = Stage::Older(at + 1);
                     *visits -= 1;
-                    if let Some(version) = self.store.at(key, self.store.compacted) {
+                    if let Some(version) = self.at(key, self.compacted) {
                         each(&Past { revision: *revision, is_deletion: false, record: version.record(key) });
                     }
                 }
                 Stage::Later(at, first) => {
-                    let Some(entry) = self.store.trail.entry(at) else { return true };
+                    let Some(entry) = self.trail.entry(at) else { return true };
                     let change = Change::of(entry);
-                    if change.revision > self.store.revision {
+                    if change.revision > self.revision {
                         return true; // The change belongs to an unfinished command.
                     }
-                    let before = at.checked_sub(1).and_then(|before| self.store.trail.entry(before));
+                    let before = at.checked_sub(1).and_then(|before| self.trail.entry(before));
                     let is_same = before.is_some_and(|before| Change::of(before).revision == change.revision);
                     let first = if is_same && at > walk.first { first } else { at };
                     walk.stage = Stage::Later(at + 1, first);
@@ -112,12 +137,10 @@ impl Picture {
                         continue;
                     }
                     let made = match walk.next[(at - walk.first) as usize] {
-                        0 => self.store.tables[KEYS].get(key).map(|record| self.store.version_of(record)),
-                        far => self
-                            .store
-                            .trail
-                            .entry(at + u64::from(far))
-                            .and_then(|next| Change::of(next).before()),
+                        0 => self.tables[KEYS].get(key).map(|record| self.version_of(record)),
+                        far => {
+                            self.trail.entry(at + u64::from(far)).and_then(|next| Change::of(next).before())
+                        }
                     };
                     if let Some(version) = made {
                         each(&Past { revision, is_deletion: false, record: version.record(key) });
@@ -126,19 +149,5 @@ impl Picture {
             }
         }
         false
-    }
-
-    /// Whether this change produced the version that its key has at `revision`.
-    pub fn is_newest(&self, past: &Past<'_>, revision: u64) -> bool {
-        let now = self.store.at(past.record.key, revision);
-        !past.is_deletion && now.is_some_and(|now| (now.modified(), now.sub()) == past.revision)
-    }
-
-    /// Every lease with its granted TTL in seconds.
-    pub fn all_leases(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.store.tables[super::LEASES].ascend(Bound::Unbounded).filter_map(|(key, value)| {
-            let id = key.to_vec().try_into().map(u64::from_be_bytes).ok()?;
-            Some((id, super::lease::Term::decode(value)?.ttl_s))
-        })
     }
 }

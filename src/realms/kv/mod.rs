@@ -47,7 +47,8 @@ use quorate_state::checkpoint::Note;
 use quorate_state::table::KEYS_AHEAD;
 use quorate_state::{Command, Table, Timers, Trail, Wants};
 pub use read::{part, place};
-use store::{KEYS, LEASES, META, Store};
+pub(crate) use store::KEYS;
+use store::{LEASES, META, Store};
 
 use super::reply::{self, Status};
 use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
@@ -299,8 +300,8 @@ impl Realm for Kv {
         self.want_command(command, wants)
     }
 
-    fn query_wants(&self, query: &[u8], wants: &mut Wants) {
-        self.want_query(query, wants);
+    fn query_wants(&self, query: &[u8], wants: &mut Wants) -> bool {
+        self.want_query(query, wants)
     }
 
     fn note(&self, table: usize) -> Option<Note> {

@@ -5,6 +5,8 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_state::table::Span;
+
 use super::Kv;
 use super::auth::Auth;
 use super::lease::Term;
@@ -37,9 +39,14 @@ impl Picture {
         self.store.compacted
     }
 
-    /// How many keys one slice of a scan should visit, up to `most`. Shortly after a start, each may have to be read from disk.
+    /// How many keys one slice of a scan should visit, up to `most`. Each may have to be read from disk.
     pub fn visits(&self, most: usize) -> usize {
         self.store.tables[KEYS].visits(most)
+    }
+
+    /// Runs one slice of a long read. The leaves that it reads from the disk are freed when it ends.
+    pub(super) fn slice<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
+        if self.store.tables[KEYS].away() > 0 { read(&self.store.view()) } else { read(&self.store) }
     }
 
     /// All leases with their times to live in seconds, in the order of their ids.
@@ -112,7 +119,7 @@ impl Picture {
         bounds: &Bounds,
         visits: &mut usize,
     ) -> (u64, Option<Vec<u8>>) {
-        self.store.count(range, bounds.flags & flag::DESCEND != 0, bounds.revision, visits)
+        self.slice(|store| store.count(range, bounds.flags & flag::DESCEND != 0, bounds.revision, visits))
     }
 
     /// Scans a range at the revision and in the direction of `bounds`, until `each` returns false. `each` gets every key, and
@@ -128,6 +135,16 @@ impl Picture {
             let passes = bounds.passes(version.modified(), version.create());
             each(&version.record(key), passes)
         };
-        self.store.scan_either((key, end), bounds.flags & flag::DESCEND != 0, bounds.revision, visits, look)
+        let back = bounds.flags & flag::DESCEND != 0;
+        self.slice(|store| {
+            let keys = &store.tables[KEYS];
+            if keys.away() > 0 && !end.is_empty() {
+                keys.borrow_range(
+                    Span { from: key, end: Some(end).filter(|end| *end != [0]), back },
+                    keys.visits(*visits),
+                );
+            }
+            store.scan_either((key, end), back, bounds.revision, visits, look)
+        })
     }
 }

@@ -52,6 +52,9 @@ impl Wanting<'_> {
 
     /// `next`: the key at which a read in a transaction continues.
     fn read(&mut self, range: &ArchivedRange, next: Option<&[u8]>) {
+        if range.end.is_empty() {
+            return self.key(&range.key);
+        }
         let (limit, by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
         let back = by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan passes over deleted keys, over those that a filter drops, and over those that are newer than its revision.
@@ -156,10 +159,14 @@ impl Kv {
         wanting.is_exact
     }
 
-    pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
+    /// Returns true for a read of a single key.
+    pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) -> bool {
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: false };
         match Query::open(query.strip_prefix(&[ops::PICTURE]).unwrap_or(query)) {
-            Some(ArchivedQuery::Range(range)) => wanting.read(range, None),
+            Some(ArchivedQuery::Range(range)) => {
+                wanting.read(range, None);
+                return range.end.is_empty() && query[0] != ops::PICTURE;
+            }
             Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
                 wanting.lease(lease.to_native(), from, VISITS)
             }
@@ -174,5 +181,6 @@ impl Kv {
             }
             _ => {}
         }
+        false
     }
 }

@@ -6,6 +6,7 @@ use quorate_state::table::Changed;
 use quorate_state::{Command, Table, Trail, Wants};
 
 use super::Machine;
+use crate::{Realm, kv, tree};
 
 impl Machine {
     /// Brings the tables up to date, so that a checkpoint can begin.
@@ -31,11 +32,33 @@ impl Machine {
     /// See `Realm::wants`.
     pub fn wants(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
         self.realm(command.envelope.realm)
-            .is_none_or(|realm| command.envelope.refused > 0 || realm.wants(command, wants))
+            .is_none_or(|realm| command.envelope.refused == 0 && realm.wants(command, wants))
     }
 
-    pub fn query_wants(&self, realm: u8, query: &[u8], wants: &mut Wants) {
-        self.realm(realm).into_iter().for_each(|realm| realm.query_wants(query, wants));
+    /// See `Realm::query_wants`.
+    pub fn query_wants(&self, realm: u8, query: &[u8], wants: &mut Wants) -> bool {
+        self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants))
+    }
+
+    /// The tables whose leaves may be away.
+    fn paged(&self) -> [&Table; 3] {
+        [&self.kv.tables()[kv::KEYS], &self.tree.tables()[tree::NODES], self.registers.table()]
+    }
+
+    /// The number of leaves that are on disk only.
+    pub fn away(&self) -> u64 {
+        self.paged().map(Table::away).iter().sum()
+    }
+
+    /// See `Table::loans`.
+    pub fn loans(&self) -> usize {
+        self.paged().map(Table::loans).iter().sum()
+    }
+
+    pub fn return_loans(&mut self) {
+        self.kv.tables_mut()[kv::KEYS].return_loans();
+        self.tree.tables_mut()[tree::NODES].return_loans();
+        self.registers.tables_mut()[0].return_loans();
     }
 }
 

@@ -40,6 +40,7 @@ use quorate_state::checkpoint::Note;
 use quorate_state::{Command, Table, Wants};
 use session::Sessions;
 pub use store::PATH_MAX;
+pub(crate) use store::table::NODES;
 use store::{Store, table};
 
 use crate::{Broken, Effects, Flow, Mark, Member, Realm, Stamp};
@@ -247,8 +248,9 @@ impl Realm for Tree {
         false // Quotas and sequential names lead to other znodes.
     }
 
-    fn query_wants(&self, query: &[u8], wants: &mut Wants) {
+    fn query_wants(&self, query: &[u8], wants: &mut Wants) -> bool {
         self.want_query(query, wants);
+        false // A session sees its answers and its events in the order of their zxids.
     }
 
     fn note(&self, at: usize) -> Option<Note> {

@@ -74,6 +74,10 @@ impl Picture {
     /// Works on the answer for one turn. See `Realm::read_on`.
     pub fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         mark.visits = self.visits;
-        self.tree.answer(query, mark, out)
+        match self.tree.store.tables[table::NODES].away() {
+            0 => self.tree.answer(query, mark, out),
+            // The leaves that this turn reads from the disk are freed with the view.
+            _ => Tree::of(self.tree.store.view(), self.tree.zxid).answer(query, mark, out),
+        }
     }
 }

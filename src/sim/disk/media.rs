@@ -52,6 +52,7 @@ impl Media for VirtualDisk {
     }
 
     fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
-        (!self.written.take_start_over()).then(|| self.written.clone() as Arc<dyn PageReader>)
+        self.written.on_start();
+        Some(self.written.clone())
     }
 }

@@ -17,8 +17,9 @@ pub type Strips = BTreeMap<(File, u64), Block>;
 #[derive(Default)]
 pub struct Written {
     strips: Mutex<Strips>,
-    /// The process has asked to start over. The next one gets no reader.
+    /// The process has asked to start over. The next one is then a suspect.
     starts_over: AtomicBool,
+    is_suspect: AtomicBool,
 }
 
 impl Written {
@@ -30,8 +31,8 @@ impl Written {
         self.starts_over.load(Ordering::Relaxed)
     }
 
-    pub fn take_start_over(&self) -> bool {
-        self.starts_over.swap(false, Ordering::Relaxed)
+    pub fn on_start(&self) {
+        self.is_suspect.store(self.starts_over.swap(false, Ordering::Relaxed), Ordering::Relaxed);
     }
 }
 
@@ -43,6 +44,10 @@ impl PageReader for Written {
             found.and_then(|((_, start), strip)| strip.get((offset - start) as usize..)?.get(..into.len()));
         into.copy_from_slice(bytes.ok_or_else(|| fault("read", file, offset, "never written"))?);
         Ok(())
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::Relaxed)
     }
 
     fn start_over(&self, _why: &str) {

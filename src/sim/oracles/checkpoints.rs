@@ -7,20 +7,20 @@ use quorate_pipeline::checkpoints;
 use quorate_pipeline::node::Core;
 use quorate_realms::machine::CHECKPOINT_LEVEL;
 
-use super::{Oracles, is_whole, trailer_of};
+use super::{Oracles, is_whole};
 use crate::disk::VirtualDisk;
 
-/// The root that this file holds, unless the file is damaged, a snapshot, or a peer's image.
+/// The root that this file holds, unless the file is damaged or a snapshot.
 pub fn root_in(image: &[u8]) -> Option<Root> {
-    let length = trailer_of(image)?.ok()??.length;
-    Root::decode(image).filter(|root| root.image_length() != length && is_whole(image))
+    Root::decode(image).filter(|_| is_whole(image))
 }
 
 impl Oracles {
     pub fn look_at_checkpoints(&mut self, core: &Core, disk: &VirtualDisk) -> Result<(), String> {
         let (replica, volume) = (core.order.replica(), core.order.volume());
         let (me, counters) = (replica.me(), &volume.checkpoints);
-        if counters.written_bytes.read() > 0 && core.apply.machine().core().level() < CHECKPOINT_LEVEL {
+        let level = core.apply.machine().core().level().max(core.order.level());
+        if counters.written_bytes.read() > 0 && level < CHECKPOINT_LEVEL {
             return Err(format!("39: node {me} writes pages, which an older member could not read"));
         }
         if counters.unforeseen_commands.read() > 0 {

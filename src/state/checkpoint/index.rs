@@ -5,38 +5,51 @@
 //!
 //! ```text
 //! record  bytes shared with the previous key | length of the rest | value length | rest of the key | value
-//! value   home | number of records | notes, as records;  empty if the leaf is gone
+//! value   home | number of records | log index of its last change | notes, as records;  empty if the leaf is gone
 //! ```
 
-use std::collections::VecDeque;
-use std::ops::Range;
-
-use quorate_base::Block;
-
 use super::{Damaged, Home};
+use crate::table::Away;
 use crate::varint;
 
 pub const MALFORMED: Damaged = Damaged::Shape("its index is malformed");
 
+/// A piece of a run ends with the record that reaches this size.
+pub const PIECE: usize = 64 << 10;
+
 /// The value of a record of the index.
 pub struct Entry<'a> {
-    pub home: Home,
-    pub records: u32,
+    pub away: Away,
+    /// The records from this entry's key to the next one's have not changed after this log index.
+    pub since: u64,
     pub notes: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
     pub fn write(&self, out: &mut Vec<u8>) {
-        self.home.write(out);
-        varint::write(self.records.into(), out);
+        self.away.home.write(out);
+        varint::write(self.away.records.into(), out);
+        varint::write(self.since, out);
         out.extend_from_slice(self.notes);
+    }
+
+    pub fn to_vec(&self) -> Vec<u8> {
+        let mut value = Vec::with_capacity(32 + self.notes.len());
+        self.write(&mut value);
+        value
     }
 
     #[inline]
     pub fn open(mut value: &'a [u8]) -> Option<Entry<'a>> {
         let home = Home::take(&mut value)?;
         let records = u32::try_from(varint::take(&mut value)?).ok()?;
-        Some(Entry { home, records, notes: value })
+        Some(Entry { away: Away { home, records }, since: varint::take(&mut value)?, notes: value })
+    }
+
+    /// Like `open`, for an entry that was checked before.
+    #[inline]
+    pub fn of(value: &'a [u8]) -> Entry<'a> {
+        Entry::open(value).expect("the entry was checked when it was read")
     }
 }
 
@@ -81,87 +94,4 @@ pub fn unpack<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
     key.truncate(usize::try_from(shared).ok().filter(|shared| *shared <= key.len())?);
     key.extend_from_slice(varint::bytes(input, rest)?);
     varint::bytes(input, value)
-}
-
-/// A position in a run.
-struct Cursor {
-    pieces: VecDeque<Block>,
-    key: Vec<u8>,
-    /// The current value in the first piece. The next record follows it.
-    value: Range<usize>,
-}
-
-impl Cursor {
-    /// Returns false at the end of the run.
-    #[inline]
-    fn advance(&mut self) -> Result<bool, Damaged> {
-        if self.pieces.front().is_some_and(|piece| piece.len() == self.value.end) {
-            self.pieces.pop_front();
-            self.value = 0..0;
-        }
-        let Some(piece) = self.pieces.front() else { return Ok(false) };
-        let mut rest = &piece[self.value.end..];
-        let value = unpack(&mut rest, &mut self.key).ok_or(MALFORMED)?;
-        let end = piece.len() - rest.len();
-        self.value = end - value.len()..end;
-        Ok(true)
-    }
-}
-
-/// Merges runs. Of several records with one key, that of the newest run counts.
-pub struct Merge {
-    /// The oldest run first.
-    cursors: Vec<Cursor>,
-    /// The cursors that are not at their end, with the next one to take last.
-    order: Vec<usize>,
-    last: Vec<u8>,
-}
-
-impl Merge {
-    pub fn new(runs: Vec<VecDeque<Block>>) -> Result<Merge, Damaged> {
-        let cursors = runs.into_iter().map(|pieces| Cursor { pieces, key: Vec::new(), value: 0..0 });
-        let mut merge = Merge { cursors: cursors.collect(), order: Vec::new(), last: Vec::new() };
-        for run in 0..merge.cursors.len() {
-            merge.advance(run)?;
-        }
-        Ok(merge)
-    }
-
-    /// Passes on the entries among the next `count` records. Returns true at the end.
-    pub fn run(
-        &mut self,
-        count: usize,
-        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), Damaged>,
-    ) -> Result<bool, Damaged> {
-        for _ in 0..count {
-            let Some(run) = self.order.pop() else { break };
-            let Cursor { pieces, key, value } = &self.cursors[run];
-            match key.cmp(&self.last) {
-                std::cmp::Ordering::Less => return Err(MALFORMED),
-                std::cmp::Ordering::Equal => {}
-                std::cmp::Ordering::Greater => {
-                    self.last.clone_from(key);
-                    if !value.is_empty() {
-                        each(key, &pieces[0][value.clone()])?;
-                    }
-                }
-            }
-            self.advance(run)?;
-        }
-        Ok(self.order.is_empty())
-    }
-
-    #[inline]
-    fn advance(&mut self, run: usize) -> Result<(), Damaged> {
-        if self.cursors[run].advance()? {
-            let key = &self.cursors[run].key;
-            let is_later = |&other: &usize| self.cursors[other].key.cmp(key).then(run.cmp(&other)).is_gt();
-            // Most records are in the first run, so the same cursor is usually next again.
-            match self.order.last().is_none_or(is_later) {
-                true => self.order.push(run),
-                false => self.order.insert(self.order.partition_point(is_later), run),
-            }
-        }
-        Ok(())
-    }
 }

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::index::{MALFORMED, Merge, unpack};
+use super::index::unpack;
 use super::manifest::Manifest;
+use super::repair::Search;
+use super::runs::{Next, Runs};
 use super::{Home, PartId};
 use crate::Table;
 use crate::table::{Builder, FIRST, Keys};
@@ -18,7 +20,7 @@ pub struct Ledger {
     /// A checkpoint changes it while it is written.
     pub(super) index: Table,
     /// After a start: the runs from which `index` is still being built. Clients need not wait for that.
-    pub(super) unloaded: Option<Box<(Merge, Builder)>>,
+    pub(super) unloaded: Option<Box<(Runs, Builder)>>,
     /// After an abandoned checkpoint: the former entries of `index`, as packed records. The last piece must be restored first.
     pub(super) undo: Vec<Vec<u8>>,
     pub(super) usage: Usage,
@@ -31,6 +33,7 @@ pub struct Ledger {
     pub(super) tour: Option<Tour>,
     /// Strips that the disk no longer returns correctly.
     pub(super) damaged: BTreeSet<u64>,
+    pub(super) search: Search,
 }
 
 /// The cleaner's pass over the index, which may take several checkpoints. It writes the leaves of some strips again, so that
@@ -118,17 +121,13 @@ impl Ledger {
             stale: Vec::new(),
             tour: None,
             damaged: BTreeSet::new(),
+            search: Search::default(),
         }
     }
 
     /// The size of the strips that the newest checkpoint uses.
     pub fn bytes(&self) -> u64 {
         self.usage.strips.len() as u64 * self.usage.strip_bytes
-    }
-
-    /// The next checkpoints write the contents of this strip again, from memory.
-    pub fn on_damaged(&mut self, strip: u64) {
-        self.damaged.insert(strip);
     }
 
     /// The number of damaged strips that the newest checkpoint uses.
@@ -146,11 +145,14 @@ impl Ledger {
     /// Brings some entries of the index up to date with the newest checkpoint.
     pub fn merge(&mut self) {
         if let Some(mut unloaded) = self.unloaded.take() {
-            let (merge, index) = &mut *unloaded;
-            let merged = merge.run(MERGES, |key, value| index.push(key, value).map_err(|_| MALFORMED));
-            match merged.expect("the opening has checked these runs") {
-                true => self.index = unloaded.1.finish(),
-                false => self.unloaded = Some(unloaded),
+            let (runs, index) = &mut *unloaded;
+            let is_left = (0..MERGES).all(|_| {
+                let is_entry = matches!(runs.advance().expect("the opening has checked them"), Next::Entry);
+                is_entry && index.push(runs.entry().0, runs.entry().1).is_ok()
+            });
+            match is_left {
+                true => self.unloaded = Some(unloaded),
+                false => self.index = unloaded.1.finish(),
             }
         }
         let (piece, mut key) = (self.undo.pop().unwrap_or_default(), Vec::new());
@@ -160,7 +162,7 @@ impl Ledger {
         }
     }
 
-    /// Chooses the strips to empty: damaged ones, and then the emptiest until the rest takes at most `room` bytes. The rest may
+    /// Chooses the strips to empty: the emptiest ones, until the rest takes at most `room` bytes. The rest may
     /// take 1.8 times the bytes in use, which costs a third more writes under random overwrites. Below 1.25 times, cleaning
     /// would take all of the disk's time.
     ///
@@ -171,8 +173,7 @@ impl Ledger {
         let changed = if self.bytes() + changed > room { changed.min(used) } else { 0 };
         let stays = |bytes: u64| bytes - bytes * changed / used.max(1);
         let mut surplus = (self.bytes() + changed).saturating_sub(room.clamp(used / 4 * 5, used / 5 * 9 + 4));
-        let mut victims: Vec<u64> = self.damaged.iter().copied().collect();
-        let mut bytes = victims.len() as u64 * size;
+        let (mut victims, mut bytes) = (Vec::new(), 0);
         if surplus >= size {
             // The index is replaced only as a whole, so its strips would not become free.
             let held: BTreeSet<u64> = self.manifest.pieces().flat_map(|home| home.strips(size)).collect();

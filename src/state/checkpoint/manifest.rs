@@ -3,11 +3,11 @@
 //! ```text
 //! number of the next strip | parts | blocks | runs, each a list of homes
 //! part   id, 2 bytes | 1 if it has notes | records | bytes | digest u128
-//! block  id of the trail | number of its first entry | entries | home
+//! block  id of the trail | number of its first entry | entries | log index of its last change | home
 //! ```
 //! Each list begins with its length. Numbers without a type are `varint`s.
 
-use super::{Home, PartId};
+use super::{Damaged, Home, PartId};
 use crate::varint;
 
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,21 @@ pub struct TrailBlock {
     pub id: PartId,
     pub first: u64,
     pub entries: u64,
+    pub since: u64,
     pub home: Home,
+}
+
+impl TrailBlock {
+    pub fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.id);
+        [self.first, self.entries, self.since].into_iter().for_each(|n| varint::write(n, out));
+        self.home.write(out);
+    }
+
+    pub fn take(input: &mut &[u8]) -> Option<TrailBlock> {
+        let (id, first, entries) = (varint::array(input)?, varint::take(input)?, varint::take(input)?);
+        Some(TrailBlock { id, first, entries, since: varint::take(input)?, home: Home::take(input)? })
+    }
 }
 
 impl Manifest {
@@ -47,16 +61,16 @@ impl Manifest {
             [part.has_notes.into(), part.count, part.bytes].into_iter().for_each(|n| varint::write(n, out));
             out.extend_from_slice(&part.digest.to_le_bytes());
         });
-        write_list(&self.blocks, &mut out, |block, out| {
-            out.extend_from_slice(&block.id);
-            [block.first, block.entries].into_iter().for_each(|n| varint::write(n, out));
-            block.home.write(out);
-        });
+        write_list(&self.blocks, &mut out, TrailBlock::write);
         write_list(&self.runs, &mut out, |run, out| write_list(run, out, |home, out| home.write(out)));
         out
     }
 
-    pub fn decode(mut bytes: &[u8]) -> Option<Manifest> {
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, Damaged> {
+        Manifest::parse(bytes).ok_or(Damaged::Shape("its manifest is malformed"))
+    }
+
+    fn parse(mut bytes: &[u8]) -> Option<Manifest> {
         let input = &mut bytes;
         let next_strip = varint::take(input)?;
         let parts = take_list(input, |input| {
@@ -64,10 +78,7 @@ impl Manifest {
             let (count, bytes) = (varint::take(input)?, varint::take(input)?);
             Some(Part { id, has_notes, count, bytes, digest: u128::from_le_bytes(varint::array(input)?) })
         })?;
-        let blocks = take_list(input, |input| {
-            let (id, first, entries) = (varint::array(input)?, varint::take(input)?, varint::take(input)?);
-            Some(TrailBlock { id, first, entries, home: Home::take(input)? })
-        })?;
+        let blocks = take_list(input, TrailBlock::take)?;
         let runs = take_list(input, |input| take_list(input, Home::take))?;
         let is_valid = input.is_empty() && parts.is_sorted_by(|a, b| a.id < b.id);
         is_valid.then_some(Manifest { next_strip, parts, blocks, runs })

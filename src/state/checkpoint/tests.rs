@@ -1,171 +1,14 @@
-use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+mod difference;
+mod rig;
 
-use quorate_base::{Block, Rng};
+use std::ops::Bound;
+use std::sync::atomic::Ordering;
+
+use rig::*;
 
 use super::*;
-use crate::snapshot::{Loaded, TRAIL};
 use crate::table::Span;
 use crate::trail::Turn;
-
-const STRIP: u64 = 4096;
-
-type Model = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// Two tables and a trail. The first table has notes: of the values that begin with 0.
-#[derive(Default)]
-struct State {
-    tables: [Table; 2],
-    trail: Trail,
-}
-
-impl Parts for State {
-    fn tables(&self) -> Vec<(PartId, Option<Note>)> {
-        vec![([0, 0], Some(|_, value| (value.first() == Some(&0)).then_some(1))), ([1, 0], None)]
-    }
-
-    fn table(&mut self, id: PartId) -> &mut Table {
-        &mut self.tables[usize::from(id[0])]
-    }
-
-    fn trails(&self) -> Vec<(PartId, &Trail)> {
-        vec![([0, TRAIL], &self.trail)]
-    }
-
-    fn is_busy(&self) -> bool {
-        false
-    }
-}
-
-/// The strips by number. It keeps only those of the newest checkpoint and of the one in progress.
-#[derive(Clone, Default)]
-struct Disk(Arc<Mutex<BTreeMap<u64, Block>>>);
-
-impl Disk {
-    fn bytes(&self, (at, len): (u64, usize)) -> Vec<u8> {
-        let strips = self.0.lock().unwrap();
-        let all: Vec<u8> =
-            (at / STRIP..(at + len as u64).div_ceil(STRIP)).flat_map(|n| strips[&n].to_vec()).collect();
-        all[(at % STRIP) as usize..][..len].to_vec()
-    }
-}
-
-impl Fetch for Disk {
-    fn read(&self, home: Home) -> Vec<u8> {
-        self.bytes((home.at, home.len as usize))
-    }
-
-    fn give_up(&self, _why: &Damaged) {}
-}
-
-struct Node {
-    rng: Rng,
-    state: State,
-    models: [Model; 2],
-    ledger: Ledger,
-    disk: Disk,
-    /// The manifest and the strips of the newest checkpoint.
-    root: (Vec<u8>, Vec<u64>),
-    written: u64,
-    room: u64,
-}
-
-impl Node {
-    fn new(seed: u64) -> Node {
-        let (state, models, disk, root) = Default::default();
-        Node {
-            rng: Rng::new(seed),
-            state,
-            models,
-            ledger: Ledger::new(STRIP),
-            disk,
-            root,
-            written: 0,
-            room: u64::MAX,
-        }
-    }
-
-    fn put(&mut self, table: usize, key: Vec<u8>, value: Vec<u8>) {
-        self.state.tables[table].put(&key, &value);
-        self.models[table].insert(key, value);
-    }
-
-    /// Changes random records, and sometimes rolls a change back.
-    fn change(&mut self, count: u64, space: u64, removes: f64) {
-        for _ in 0..count {
-            let (table, n) = (self.rng.below(2) as usize, self.rng.below(space));
-            let key = [vec![b'k'; (n % 3 * 20) as usize], n.to_be_bytes()[5..].to_vec()].concat();
-            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100])
-                << (7 * u32::from(self.rng.chance(0.001)));
-            let value = vec![self.rng.below(8) as u8; length];
-            if self.rng.chance(0.02) {
-                let view = self.state.tables[table].view();
-                self.state.tables[table].put(&key, &[1; 3000]);
-                self.state.tables[table].roll_back(&view);
-            } else if self.rng.chance(removes) {
-                assert_eq!(self.state.tables[table].remove(&key), self.models[table].remove(&key).is_some());
-            } else {
-                self.state.trail.push(None, Turn::Came, &[&value]);
-                self.put(table, key, value);
-            }
-        }
-        self.state.trail.let_go(self.state.trail.end().saturating_sub(3_000));
-    }
-
-    /// Writes a checkpoint, and calls `between` after each slice. If that returns false, abandons the checkpoint.
-    fn save(&mut self, mut between: impl FnMut(&mut Node) -> bool) -> bool {
-        while self.ledger.is_merging() {
-            self.ledger.merge();
-        }
-        let mut writing = Writing::begin(&mut self.ledger, &mut self.state, self.room);
-        while between(self) {
-            match writing.step(&mut self.ledger, &mut self.state) {
-                Step::More | Step::Planned(_) => {}
-                Step::Strip(number, block) => {
-                    self.written += STRIP;
-                    self.disk.0.lock().unwrap().insert(number, block);
-                }
-                Step::Done { manifest, strips } => {
-                    writing.commit(&mut self.ledger);
-                    self.disk.0.lock().unwrap().retain(|number, _| strips.binary_search(number).is_ok());
-                    self.root = (manifest, strips);
-                    return true;
-                }
-                Step::Overtaken => break,
-            }
-        }
-        writing.abandon(&mut self.ledger);
-        false
-    }
-
-    fn open(&self, is_lazy: bool) -> Result<(State, Ledger, Missing), Damaged> {
-        let fetch = is_lazy.then(|| Box::new(self.disk.clone()) as Box<dyn Fetch>);
-        let mut opening = Opening::new(&self.root.0, STRIP, self.root.1.iter().copied(), true, fetch)?;
-        while !opening.is_ready() {
-            let jobs: Vec<Job> = std::iter::from_fn(|| opening.next_job()).collect();
-            jobs.iter()
-                .rev()
-                .try_for_each(|job| opening.take(job, Block::copy_of(&self.disk.bytes(job.span()))))?;
-            if opening.has_work() {
-                opening.work()?;
-            }
-        }
-        let Opened { parts, ledger, missing } = opening.finish()?;
-        let mut state = State::default();
-        for (realm, _, part) in parts {
-            match part {
-                Loaded::Table(table) => state.tables[usize::from(realm)] = table,
-                Loaded::Trail(trail) => state.trail = trail,
-            }
-        }
-        Ok((state, ledger.unwrap(), missing))
-    }
-}
-
-fn records(table: &Table) -> Model {
-    table.ascend(Bound::Unbounded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
-}
 
 #[test]
 fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
@@ -173,7 +16,6 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
         let mut node = Node::new(seed);
         let space = *node.rng.pick(&[30, 2_000, 12_000]);
         node.room = *node.rng.pick(&[0, u64::MAX]);
-        let mut missing: Option<Missing> = None;
         for round in 0..24 {
             // Tables grow and shrink, so that leaves split, merge and vanish.
             let removes = if round % 8 < 5 { 0.1 } else { 0.9 };
@@ -183,19 +25,22 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
                 (node.state.tables[1], node.models[1]) = Default::default();
             }
             if node.rng.chance(0.3) {
-                // The cleaner then visits every leaf, while writes remove some of them.
                 node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
+                assert!(node.mend().is_empty());
             }
             let (models, trail) = (node.models.clone(), node.state.trail.digest());
             let fails = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
+            let evicts = *node.rng.pick(&[0.0, 0.3]);
             let is_saved = node.save(|node| {
                 node.change(5, space, removes);
+                let laps = node.rng.chance(evicts).into();
+                node.evict(laps);
                 !node.rng.chance(fails)
             });
             if !is_saved {
                 continue;
             }
-            let (mut state, _, _) = node.open(false).unwrap();
+            let (mut state, _) = node.open(Leaves::Load).unwrap();
             assert!(state.tables.iter().map(records).eq(models.iter().cloned()), "seed {seed} round {round}");
             assert_eq!(state.trail.digest(), trail);
             let noted = models[0].iter().filter(|(_, value)| value.first() == Some(&0));
@@ -205,19 +50,81 @@ fn a_checkpoint_holds_the_state_of_its_beginning_whatever_happens_later() {
             );
             if node.rng.chance(0.3) {
                 // The node starts again, and continues while its leaves are on disk.
-                let (state, ledger, rest) = node.open(true).unwrap();
-                (node.state, node.ledger, node.models, missing) = (state, ledger, models, Some(rest));
-            } else if let Some(mut rest) = missing.take_if(|_| node.rng.chance(0.3)) {
-                while rest.sort() {}
-                while let Some(group) = rest.next_group() {
-                    rest.bring(&group, &node.disk.bytes(group.span())).unwrap();
+                node.restart();
+                node.models = models;
+            } else if node.rng.chance(0.3) {
+                let mut fill = Fill::new();
+                while fill.sort(&node.ledger) {}
+                while let Some(group) = fill.next_group() {
+                    assert!(node.bring(group).is_empty());
                 }
-                assert_eq!((rest.count(), rest.verify()), (0, Ok(())));
-                while !rest.settle(&mut node.state) {}
+                assert_eq!(node.state.tables[0].away(), 0);
             }
         }
         assert!(node.state.tables.iter().map(records).eq(node.models), "seed {seed}");
     }
+}
+
+#[test]
+fn eviction_spares_used_and_changed_leaves_and_leaves_views_as_they_were() {
+    let mut node = filled(1_000, 1_000);
+    let (view, then) = (node.state.tables[0].view(), node.models[0].clone());
+    node.put(0, key(5), vec![2; 1_000]);
+    node.evict(1);
+    node.state.tables[0].want(&key(7), &mut Vec::new());
+    node.evict(1);
+    let table = &node.state.tables[0];
+    assert!(table.away() == 998 && !table.is_away(&key(5)) && !table.is_away(&key(7)));
+    let (later, mut frozen) = (table.view(), table.freeze());
+    let now = node.models[0].clone();
+    (0..1_000).for_each(|n| node.put(0, key(n), vec![3; 1_000]));
+    assert!(node.save(|_| true) && records(&view) == then && records(&later) == now);
+    assert!(std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec()))).eq(now));
+}
+
+#[test]
+fn the_cleaner_moves_leaves_that_are_away_without_blocking() {
+    let mut node = filled(4_000, 1_000);
+    (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
+    for _ in 0..12 {
+        assert!(node.save(|node| (node.evict(1), true).1));
+    }
+    assert!(node.ledger.bytes() < 2_000_000 && node.disk.1.load(Ordering::Relaxed) == 0);
+    assert_eq!(records(&node.state.tables[0]).len(), 1_000);
+}
+
+#[test]
+fn a_rotten_leaf_comes_from_a_peer_with_other_borders_even_after_the_peer_has_changed_it() {
+    let (mut node, mut peer) = (filled(2_000, 100), Node::new(2));
+    (0..2_000).for_each(|n| peer.put(0, key(n * 7 % 2_000), vec![1; 100]));
+    assert!(peer.save(|_| true));
+    [&mut node, &mut peer].into_iter().for_each(|node| node.evict(2));
+    for number in [3, 20] {
+        node.disk.0.insert(number, rotten());
+        node.ledger.on_damaged(number);
+    }
+    node.shelve();
+    let (suspects, mut bringer) = (node.mend(), Bringer::default());
+    assert!(suspects.len() >= 3);
+    peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
+    let answers: Vec<_> = suspects
+        .iter()
+        .map(|one| peer.ledger.lend(&mut peer.state, &mut bringer, &one.request()).unwrap())
+        .collect();
+    assert!(!bringer.mend(&mut node.state, &suspects[0], &answers[1]));
+    for (suspect, answer) in suspects.iter().zip(answers) {
+        assert!(
+            bringer.mend(&mut node.state, suspect, &answer) && node.ledger.rewrite(&mut node.state, suspect)
+        );
+    }
+    assert!(node.save(|_| true) && node.ledger.damaged() == 0);
+    assert_eq!(records(&node.open(Leaves::Load).unwrap().0.tables[0]), node.models[0]);
+    assert!(peer.save(|_| true));
+    assert_eq!(peer.ledger.lend(&mut peer.state, &mut bringer, &suspects[0].request()), None);
+}
+
+fn rotten() -> quorate_base::Block {
+    quorate_base::Block::copy_of(&[0xdd; STRIP as usize])
 }
 
 fn key(n: u64) -> Vec<u8> {
@@ -257,7 +164,7 @@ fn the_cleaner_frees_strips_that_hold_little() {
     (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
     (0..12).for_each(|_| assert!(node.save(|_| true)));
     assert!(node.ledger.bytes() < 2_000_000, "{} bytes hold a state of a million", node.ledger.bytes());
-    assert_eq!(node.open(false).unwrap().0.tables[0].digest(), node.state.tables[0].digest());
+    assert_eq!(node.open(Leaves::Load).unwrap().0.tables[0].digest(), node.state.tables[0].digest());
 }
 
 /// Regression: a checkpoint that changed half of the leaves took twice the size of the state, so no peer's image fitted beside it.
@@ -284,21 +191,20 @@ fn a_checkpoint_stays_near_its_room_however_much_has_changed() {
 
 #[test]
 fn wanted_leaves_need_no_blocking_read_and_counts_need_no_leaves() {
-    let node = filled(5_000, 100);
-    let (state, _, mut missing) = node.open(true).unwrap();
-    let (table, all) = (&state.tables[0], missing.count());
-    let mut wants = Vec::new();
+    let mut node = filled(5_000, 100);
+    node.restart();
+    let (table, mut wants) = (&node.state.tables[0], Vec::new());
+    let all = table.away();
     [10, 4_000].into_iter().for_each(|n| table.want(&key(n), &mut wants));
     table.want_range(Span { from: &key(1_000), end: Some(&key(1_300)), back: false }, usize::MAX, &mut wants);
     table.want_range(Span { from: &key(2_000), end: None, back: false }, 50, &mut wants);
-    for group in wants.into_iter().filter_map(|leaf| Group::of(vec![leaf])) {
-        missing.bring(&group, &node.disk.bytes(group.span())).unwrap();
-    }
+    node.bring(wants);
+    let table = &node.state.tables[0];
     assert_eq!(table.rank(&key(4_000)) - table.rank(&key(10)), 3_990);
     assert_eq!(table.ascend(Bound::Included(&key(1_000))).take(301).count(), 301);
     assert_eq!(table.ascend(Bound::Included(&key(2_000))).take(50).count(), 50);
-    assert!(missing.blocking_reads() == 0 && missing.count() > all - 20);
-    assert!(table.contains(&key(3_000)) && missing.blocking_reads() == 1);
+    assert!(table.loans() == 0 && table.away() > all - 20);
+    assert!(table.contains(&key(3_000)) && table.loans() == 1);
 }
 
 #[test]
@@ -308,11 +214,17 @@ fn damage_in_any_strip_is_noticed_and_repaired_from_memory() {
         node.state.trail.push(None, Turn::Came, &[&[3; 9_000]]);
         assert!(node.save(|_| true));
         let Some(&number) = node.root.1.get(nth) else { return assert!(nth > 10) };
-        node.disk.0.lock().unwrap().insert(number, Block::copy_of(&[0xdd; STRIP as usize]));
-        assert!(matches!(node.open(false), Err(Damaged::Check { .. })), "strip {number}");
+        node.disk.0.insert(number, rotten());
+        assert!(matches!(node.open(Leaves::Load), Err(Damaged::Check { .. })), "strip {number}");
+        assert!(matches!(node.open(Leaves::Check), Err(Damaged::Check { .. })), "strip {number}");
         node.ledger.on_damaged(number);
-        assert!(node.ledger.damaged() == 1 && node.save(|_| true) && node.ledger.damaged() == 0);
-        assert_eq!(records(&node.open(false).unwrap().0.tables[0]), node.models[0]);
+        assert!(
+            node.mend().is_empty()
+                && node.ledger.damaged() == 1
+                && node.save(|_| true)
+                && node.ledger.damaged() == 0
+        );
+        assert_eq!(records(&node.open(Leaves::Load).unwrap().0.tables[0]), node.models[0]);
     }
 }
 
@@ -323,15 +235,19 @@ fn a_table_that_is_replaced_before_it_is_collected_ends_the_checkpoint() {
         node.state.tables[0] = Table::new();
         true
     }));
-    assert!(node.save(|_| true) && node.open(false).unwrap().0.tables[0].is_empty());
+    assert!(node.save(|_| true) && node.open(Leaves::Load).unwrap().0.tables[0].is_empty());
 }
 
 /// Regression: the neighbour was written twice in one slice, so an abandoned checkpoint restored the wrong entry for it.
 #[test]
 fn the_cleaner_does_not_take_a_neighbour_for_a_leaf_that_was_removed_meanwhile() {
     for slices in 0.. {
-        let mut node = filled(100, 1_000);
-        node.root.1.iter().for_each(|strip| node.ledger.on_damaged(*strip));
+        let mut node = filled(400, 1_000);
+        for n in (0..400).filter(|n| n % 4 != 2) {
+            node.state.tables[0].remove(&key(n));
+            node.models[0].remove(&key(n));
+        }
+        assert!(node.save(|_| true));
         let mut left = 0..slices;
         let is_saved = node.save(|node| {
             node.state.tables[0].remove(&key(50));
@@ -339,7 +255,11 @@ fn the_cleaner_does_not_take_a_neighbour_for_a_leaf_that_was_removed_meanwhile()
             left.next().is_some()
         });
         assert!(node.save(|_| true));
-        assert_eq!(records(&node.open(false).unwrap().0.tables[0]), node.models[0], "after {slices} slices");
+        assert_eq!(
+            records(&node.open(Leaves::Load).unwrap().0.tables[0]),
+            node.models[0],
+            "after {slices} slices"
+        );
         if is_saved {
             break;
         }

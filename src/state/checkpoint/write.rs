@@ -12,22 +12,21 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_base::Block;
 use quorate_base::planted::{self, Bug};
 use quorate_base::sum::hash64;
-use quorate_base::{Block, BlockMut};
 
-use super::index::{Entry, Packer};
+use super::index::{Entry, PIECE, Packer};
 use super::ledger::{Ledger, Tour, Usage};
 use super::manifest::{Manifest, Part, TrailBlock};
+use super::stream::Appender;
 use super::{Home, Note, PartId, Parts};
-use crate::table::{Image, KEYS_AHEAD};
+use crate::table::{Away, Image, KEYS_AHEAD, Wants};
 use crate::{Table, trail};
 
 /// A slice of work ends with the group that reaches so many leaves, or bytes.
 const LEAVES: usize = 96;
 const LEAF_BYTES: usize = 128 << 10;
-/// A piece of a run ends with the record that reaches this size.
-const PIECE: usize = 64 << 10;
 
 /// The result of a slice of work.
 #[derive(Debug)]
@@ -35,6 +34,8 @@ pub enum Step {
     More,
     /// Planning is over. The strips that follow take about this many bytes.
     Planned(u64),
+    /// The cleaner needs these leaves. If the first value is true, nothing can be done until one of them has arrived.
+    Wants(bool, Wants),
     /// The next strip, with its number.
     Strip(u64, Block),
     /// All strips were returned. The checkpoint consists of this manifest and these strips, both old and new.
@@ -66,14 +67,19 @@ pub struct Writing {
     tables: Vec<(PartId, Option<Note>)>,
     /// The generation that this checkpoint has ended.
     generation: u32,
+    /// The log index of the state.
+    index: u64,
     manifest: Manifest,
-    usage: Usage,
+    stream: Appender,
     tour: Option<Tour>,
     /// How many more entries the cleaner may visit, and how many more bytes it may move.
     quota: (usize, usize),
-    leaves: VecDeque<(PartId, Image)>,
+    /// The leaves to write. One that is only moved keeps the index of its last change.
+    leaves: VecDeque<(PartId, Image, u64)>,
+    /// The keys in the index of leaves that the cleaner moves once they are in memory.
+    movers: VecDeque<Vec<u8>>,
     leaf_bytes: usize,
-    blocks: VecDeque<(PartId, Arc<trail::Block>)>,
+    blocks: VecDeque<(PartId, Arc<trail::Block>, u64)>,
     /// The changes of the index, for a run that is not whole.
     changes: Table,
     /// The former entries of the index: those that earlier slices have changed, and those of this slice.
@@ -83,17 +89,15 @@ pub struct Writing {
     is_whole: bool,
     /// The last key of the run so far.
     after: Vec<u8>,
-    strip: BlockMut,
-    full: VecDeque<(u64, Block)>,
     packer: Packer,
     key: Vec<u8>,
     scratch: Vec<u8>,
 }
 
 impl Writing {
-    /// Begins a checkpoint of the current state. No command may be in progress. The cleaner tries to keep the strips in use
-    /// within `room` bytes.
-    pub fn begin(ledger: &mut Ledger, parts: &mut impl Parts, room: u64) -> Writing {
+    /// Begins a checkpoint of the current state, which is that at this log index. No command may be in progress. The cleaner
+    /// tries to keep the strips in use within `room` bytes.
+    pub fn begin(ledger: &mut Ledger, parts: &mut impl Parts, index: u64, room: u64) -> Writing {
         assert!(!ledger.is_merging() && !parts.is_busy(), "a checkpoint begins too early");
         let (tables, generation) = (parts.tables(), ledger.generation);
         ledger.generation += 1;
@@ -115,20 +119,25 @@ impl Writing {
             let trail = trail.freeze();
             let (count, bytes, digest) = (trail.len(), trail.bytes(), trail.digest());
             manifest.parts.push(Part { id, has_notes: false, count, bytes, digest });
-            blocks.extend(trail.map(|block| (id, block)));
+            blocks.extend(trail.map(|block| (id, block, index)));
         }
         manifest.parts.sort_by_key(|part| part.id);
         // A checkpoint that changes much makes a whole tour anyway, so it plans a new one.
-        let tour = ledger.tour.clone().filter(|_| ledger.damaged.is_empty() && changed < ledger.bytes() / 8);
+        let tour = ledger.tour.clone().filter(|_| changed < ledger.bytes() / 8);
         Writing {
             phase: Phase::Collect(0),
             tables,
             generation,
+            index,
+            stream: Appender::new(
+                Usage::new(ledger.usage.strip_bytes, ledger.usage.strips.clone()),
+                manifest.next_strip,
+            ),
             manifest,
-            usage: Usage::new(ledger.usage.strip_bytes, ledger.usage.strips.clone()),
             tour: tour.or_else(|| ledger.plan_tour(room, changed)),
             quota: (0, 0),
             leaves: VecDeque::new(),
+            movers: VecDeque::new(),
             leaf_bytes: 0,
             blocks,
             changes: Table::new(),
@@ -136,8 +145,6 @@ impl Writing {
             former: Packer::default(),
             is_whole: false,
             after: Vec::new(),
-            strip: BlockMut::with_capacity(0),
-            full: VecDeque::new(),
             packer: Packer::default(),
             key: Vec::new(),
             scratch: Vec::new(),
@@ -146,23 +153,25 @@ impl Writing {
 
     /// Does a slice of work. Must not be called again after `Done` or `Overtaken`.
     pub fn step(&mut self, ledger: &mut Ledger, parts: &mut impl Parts) -> Step {
-        if self.full.is_empty() {
+        if self.stream.full.is_empty() {
             match self.phase {
                 Phase::Collect(at) => return self.collect(at, ledger, parts),
                 Phase::Retire(list, at) => self.retire_stale(list, at, ledger),
                 Phase::Replace(at) => return self.retire_replaced(at, ledger),
                 Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(ledger),
-                Phase::Leaves => self.clean(ledger, parts),
+                Phase::Leaves => return self.clean(ledger, parts),
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_piece(ledger),
                 Phase::Done => {
-                    self.usage.strips.retain(|(_, used)| *used > 0);
-                    let strips = self.usage.strips.iter().map(|strip| strip.0).collect();
-                    return Step::Done { manifest: self.manifest.encode(), strips };
+                    self.manifest.next_strip = self.stream.next_strip;
+                    return Step::Done {
+                        manifest: self.manifest.encode(),
+                        strips: self.stream.used_strips(),
+                    };
                 }
             }
         }
-        self.full.pop_front().map_or(Step::More, |(number, block)| Step::Strip(number, block))
+        self.stream.full.pop_front().map_or(Step::More, |(number, block)| Step::Strip(number, block))
     }
 
     /// The checkpoint is durable. The next one builds on it.
@@ -170,15 +179,16 @@ impl Writing {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
         ledger.saved = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         ledger.stale.clear();
-        let is_used = |number: &u64| self.usage.strips.binary_search_by_key(number, |strip| strip.0).is_ok();
+        let is_used =
+            |number: &u64| self.stream.usage.strips.binary_search_by_key(number, |strip| strip.0).is_ok();
         ledger.damaged.retain(is_used);
-        (ledger.manifest, ledger.usage, ledger.tour) = (self.manifest, self.usage, self.tour);
+        (ledger.manifest, ledger.usage, ledger.tour) = (self.manifest, self.stream.usage, self.tour);
     }
 
     /// The checkpoint has failed. The next one writes its leaves, too.
     pub fn abandon(self, ledger: &mut Ledger) {
         if planted::is(Bug::FreeWhenAbandoned) {
-            let is_freed = |number| self.usage.strips.contains(&(number, 0));
+            let is_freed = |number| self.stream.usage.strips.contains(&(number, 0));
             ledger.usage.strips.retain(|strip| !is_freed(strip.0));
         }
         ledger.undo = self.undo;
@@ -188,10 +198,8 @@ impl Writing {
     fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
         let mut note = |old: Option<&[u8]>, value: &mut Vec<u8>| {
             self.former.push(key, old.unwrap_or_default());
-            let Some(old) = old.map(|old| Entry::open(old).expect("the index in memory was checked")) else {
-                return;
-            };
-            self.usage.remove(old.home);
+            let Some(old) = old.map(Entry::of) else { return };
+            self.stream.usage.remove(old.away.home);
             if planted::is(Bug::KeepOldNotes) || planted::is(Bug::KeepOldCount) {
                 spoil(&old, value);
             }
@@ -222,10 +230,10 @@ impl Writing {
             let mut group = 0;
             while group < KEYS_AHEAD
                 && bytes < LEAF_BYTES
-                && let Some((id, image)) = self.leaves.pop_front()
+                && let Some((id, image, since)) = self.leaves.pop_front()
             {
-                self.leaves.get(1).inspect(|(_, later)| later.prefetch());
-                self.write_leaf(id, &image, &mut keys[group], &mut values[group]);
+                self.leaves.get(1).inspect(|(_, later, _)| later.prefetch());
+                self.write_leaf((id, since), &image, &mut keys[group], &mut values[group]);
                 (group, bytes) = (group + 1, bytes + image.size());
             }
             ledger.index.foresee(&keys[..group]);
@@ -238,10 +246,16 @@ impl Writing {
     }
 
     /// Appends a leaf to the stream. `key` and `value` receive its entry.
-    fn write_leaf(&mut self, id: PartId, image: &Image, key: &mut Vec<u8>, value: &mut Vec<u8>) {
+    fn write_leaf(
+        &mut self,
+        (id, since): (PartId, u64),
+        image: &Image,
+        key: &mut Vec<u8>,
+        value: &mut Vec<u8>,
+    ) {
         self.scratch.clear();
-        image.write(&mut self.scratch);
-        let home = self.append();
+        let check = image.write(&mut self.scratch);
+        let away = Away { home: self.stream.append(&self.scratch, check), records: image.count() as u32 };
         self.packer.clear();
         if let Some(note) = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1) {
             for (noted, value) in image.records() {
@@ -255,11 +269,11 @@ impl Writing {
         key.extend_from_slice(&id);
         image.first_key().append_to(key);
         value.clear();
-        Entry { home, records: image.count() as u32, notes: &self.packer.bytes }.write(value);
+        Entry { away, since, notes: &self.packer.bytes }.write(value);
     }
 
     fn write_block(&mut self) {
-        let Some((id, block)) = self.blocks.pop_front() else {
+        let Some((id, block, since)) = self.blocks.pop_front() else {
             self.manifest.blocks.sort_by_key(|block| (block.id, block.first));
             self.manifest.runs.push(Vec::new());
             self.phase = Phase::Index;
@@ -273,6 +287,7 @@ impl Writing {
             id,
             first: block.first,
             entries: block.ends.len() as u64,
+            since,
             home,
         });
     }
@@ -290,10 +305,7 @@ impl Writing {
         }
         if self.packer.bytes.is_empty() {
             self.manifest.runs.retain(|run| !run.is_empty());
-            if !self.strip.is_empty() {
-                self.strip.grow(self.usage.strip_bytes as usize - self.strip.len());
-                self.close_strip();
-            }
+            self.stream.close_strip();
             self.phase = Phase::Done;
             return;
         }
@@ -305,31 +317,7 @@ impl Writing {
 
     /// Appends `scratch` to the stream.
     fn append(&mut self) -> Home {
-        let (bytes, size) = (std::mem::take(&mut self.scratch), self.usage.strip_bytes as usize);
-        let at = self.manifest.next_strip * size as u64 + self.strip.len() as u64;
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            if self.strip.is_empty() {
-                self.strip = BlockMut::with_capacity(size);
-                self.usage.strips.push((self.manifest.next_strip, 0));
-            }
-            let (part, more) = rest.split_at(rest.len().min(size - self.strip.len()));
-            self.strip.extend(part);
-            self.usage.strips.last_mut().expect("added above").1 += part.len() as u64;
-            rest = more;
-            if self.strip.len() == size {
-                self.close_strip();
-            }
-        }
-        let home = Home { at, len: bytes.len() as u32, check: hash64(&bytes) };
-        self.scratch = bytes;
-        home
-    }
-
-    fn close_strip(&mut self) {
-        let strip = std::mem::replace(&mut self.strip, BlockMut::with_capacity(0));
-        self.full.push_back((self.manifest.next_strip, strip.freeze()));
-        self.manifest.next_strip += 1;
+        self.stream.append(&self.scratch, hash64(&self.scratch))
     }
 }
 
@@ -338,7 +326,7 @@ fn spoil(old: &Entry<'_>, value: &mut Vec<u8>) {
     let bytes = std::mem::take(value);
     match Entry::open(&bytes) {
         Some(new) if planted::is(Bug::KeepOldNotes) => Entry { notes: old.notes, ..new }.write(value),
-        Some(new) => Entry { records: old.records, ..new }.write(value),
+        Some(new) => Entry { away: Away { records: old.away.records, ..new.away }, ..new }.write(value),
         None => {}
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_base::PAGE;
 
-use super::{BLOCK_HEAD, CHUNK_BYTES, CHUNK_RECORDS, HEAD, Part, RECORD, View};
+use super::{BLOCK_HEAD, CHUNK_BYTES, CHUNK_RECORDS, HEAD, Part, RECORD, View, has_read_enough};
 
 /// Follows the rules by which `View::advance` ends chunks, but copies no record.
 pub struct Measure {
@@ -25,8 +25,10 @@ impl Measure {
 
     /// Continues with at most `visits` records. Returns the length when it is known.
     pub fn advance(&mut self, visits: usize) -> Option<u64> {
+        let mut reads = 0;
         for _ in 0..visits {
             match self.parts.last_mut() {
+                Some((_, _, Part::Table(table))) if has_read_enough(table, &mut reads) => break,
                 Some((_, _, Part::Table(table))) => match table.next() {
                     Some((key, value)) => {
                         self.bytes += RECORD + key.len() + value.len();

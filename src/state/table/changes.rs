@@ -4,13 +4,11 @@
 //! table, because every later write would then copy an inner node. It collects the changed leaves in key order while writes
 //! continue. A write to a leaf that is not collected yet hands over the old page first.
 
-use std::sync::Arc;
-
 use quorate_base::planted::{self, Bug};
 
 use super::image::Image;
 use super::inner::{Children, Node};
-use super::leaf::Leaf;
+use super::leaf::{Leaf, Resident};
 use super::page::{Page, View};
 use super::{Table, fetch};
 
@@ -81,31 +79,31 @@ impl Changes {
         Changes { taken_at: (self.stale.ends.len(), self.handed.len()), ..Changes::default() }
     }
 
-    /// Returns the leaf's page for a change. `renames`: the change gives the leaf another first key, or removes the leaf.
+    /// See `Tray::touch`.
     #[inline]
-    pub fn touch<'a>(&mut self, leaf: &'a mut Leaf, renames: bool) -> &'a mut Page {
+    pub fn touch<'a>(&mut self, leaf: &'a mut Resident, renames: bool) -> &'a mut Page {
         if leaf.generation != self.generation {
             self.touch_first(leaf);
         }
         if renames && leaf.renamed != self.generation {
             self.rename(leaf);
         }
-        leaf.settle()
+        &mut leaf.page
     }
 
     #[cold]
-    fn touch_first(&mut self, leaf: &mut Leaf) {
-        self.count(leaf);
+    fn touch_first(&mut self, leaf: &mut Resident) {
+        self.count(&leaf.page);
         if self.is_owed(leaf) && !planted::is(Bug::CollectLaterChange) {
-            self.handed.push(Image(leaf.page().clone()));
+            self.handed.push(Image(leaf.page.clone()));
         }
         leaf.generation = self.generation;
     }
 
     #[cold]
-    fn rename(&mut self, leaf: &mut Leaf) {
-        if leaf.records() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
-            View(leaf).key(0).append_to(&mut self.stale.bytes);
+    fn rename(&mut self, leaf: &mut Resident) {
+        if View(&leaf.page).count() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
+            View(&leaf.page).key(0).append_to(&mut self.stale.bytes);
             self.stale.ends.push(self.stale.bytes.len());
         }
         leaf.renamed = self.generation;
@@ -123,10 +121,11 @@ impl Changes {
     }
 
     /// Whether the checkpoint in progress has yet to collect this leaf.
-    fn is_owed(&self, leaf: &Leaf) -> bool {
+    fn is_owed(&self, leaf: &Resident) -> bool {
         let Some(Collecting { saved, from }) = &self.collecting else { return false };
         let is_later = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
-        leaf.generation > *saved && !is_later && leaf.records() > 0 && View(leaf).key(0).order(from).is_ge()
+        let page = View(&leaf.page);
+        leaf.generation > *saved && !is_later && page.count() > 0 && page.key(0).order(from).is_ge()
     }
 }
 
@@ -143,7 +142,7 @@ impl Table {
     /// changed leaves.
     pub fn roll_back(&mut self, view: &Table) {
         (self.root, self.count) = (view.root.clone(), view.count);
-        (self.bytes, self.digest) = (view.bytes, view.digest);
+        (self.bytes, self.digest, self.tray.paging.away) = (view.bytes, view.digest, view.away());
         let (stale, handed) = view.tray.changes.taken_at;
         self.tray.changes.stale.truncate(stale);
         self.tray.changes.handed.truncate(handed);
@@ -166,26 +165,19 @@ impl Table {
         let changes = &self.tray.changes;
         let Some(collecting) = &changes.collecting else { return true };
         let (leaves, next) = self.node_from(&collecting.from);
-        let changed = || leaves.iter().filter(|leaf| leaf.generation > collecting.saved);
-        changed().filter_map(Leaf::here).for_each(|page| fetch(page.as_ptr()));
-        changed().filter(|leaf| changes.is_owed(leaf)).for_each(|leaf| each(Image(leaf.page().clone())));
+        let changed =
+            || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collecting.saved);
+        changed().for_each(|leaf| fetch(leaf.page.as_ptr()));
+        changed().filter(|leaf| changes.is_owed(leaf)).for_each(|leaf| each(Image(leaf.page.clone())));
         let collecting = next.map(|from| Collecting { saved: collecting.saved, from: from.to_vec() });
         self.tray.changes.handed.drain(..).for_each(each);
         self.tray.changes.collecting = collecting;
         self.tray.changes.collecting.is_none()
     }
 
-    /// The leaf whose first key is `key`, if it is in memory and has not changed after generation `saved`. If that leaf was
-    /// removed, `key` leads to a neighbour.
-    pub(crate) fn unchanged(&self, key: &[u8], saved: u32) -> Option<Image> {
-        let leaf = &self.node_from(key).0[0];
-        let page = leaf.here().filter(|_| leaf.generation <= saved || planted::is(Bug::MoveChangedLeaf))?;
-        (View(page).count() > 0 && View(page).key(0) == *key).then(|| Image(page.clone()))
-    }
-
     /// The leaves of one inner node, from the one that holds `key` on; and the upper bound of that node.
     #[inline]
-    fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
+    pub(super) fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,
@@ -196,29 +188,6 @@ impl Table {
             match &node.children {
                 Children::Leaves(leaves) => return (&leaves[at..], upper),
                 Children::Inners(inners) => (upper, node) = (node.upper(at).or(upper), &inners[at]),
-            }
-        }
-    }
-
-    /// Once all leaves have arrived: makes the inner node above `key` hold their pages directly. Returns the next node's key.
-    pub(crate) fn settle_from(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        let next = self.node_from(key).1.map(<[u8]>::to_vec);
-        self.may_be_away = next.is_some();
-        let mut node = match &mut self.root {
-            Node::Leaf(leaf) => {
-                leaf.settle();
-                return None;
-            }
-            Node::Inner(inner) => Arc::make_mut(inner),
-        };
-        loop {
-            let at = node.find(key);
-            match &mut node.children {
-                Children::Leaves(leaves) => {
-                    leaves.iter_mut().for_each(|leaf| _ = leaf.settle());
-                    return next;
-                }
-                Children::Inners(inners) => node = Arc::make_mut(&mut inners[at]),
             }
         }
     }

@@ -2,15 +2,17 @@
 
 use std::ops::Bound;
 
-use super::DEPTH;
 use super::inner::{Children, Inner, Node};
 use super::page::{Key, View};
+use super::paging::Paging;
+use super::{DEPTH, Table};
 
 /// A leaf, and the path to it: at each level the node and the index of the child.
 struct Cursor<'a> {
     path: [Option<(&'a Inner, usize)>; DEPTH],
     depth: usize,
     page: View<'a>,
+    paging: &'a Paging,
 }
 
 /// Records in ascending order of keys.
@@ -36,10 +38,11 @@ enum Way<'k> {
 }
 
 impl<'a> Cursor<'a> {
-    fn new(root: &'a Node, way: Way<'_>) -> Cursor<'a> {
-        let mut cursor = Cursor { path: [None; DEPTH], depth: 0, page: View(&[]) };
-        match root {
-            Node::Leaf(page) => cursor.page = View(page),
+    fn new(table: &'a Table, way: Way<'_>) -> Cursor<'a> {
+        let mut cursor =
+            Cursor { path: [None; DEPTH], depth: 0, page: View(&[]), paging: &table.tray.paging };
+        match &table.root {
+            Node::Leaf(leaf) => cursor.page = View(cursor.paging.page(leaf)),
             Node::Inner(inner) => cursor.down(inner, way),
         }
         cursor
@@ -56,7 +59,7 @@ impl<'a> Cursor<'a> {
             self.depth += 1;
             match &node.children {
                 Children::Leaves(pages) => {
-                    self.page = View(&pages[at]);
+                    self.page = View(self.paging.page(&pages[at]));
                     return;
                 }
                 Children::Inners(inners) => node = &inners[at],
@@ -77,7 +80,7 @@ impl<'a> Cursor<'a> {
             self.path[self.depth] = Some((node, at));
             self.depth += 1;
             match &node.children {
-                Children::Leaves(pages) => self.page = View(&pages[at]),
+                Children::Leaves(pages) => self.page = View(self.paging.page(&pages[at])),
                 Children::Inners(inners) => {
                     self.down(&inners[at], if forward { Way::First } else { Way::Last });
                 }
@@ -89,12 +92,12 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Ascend<'a> {
-    pub(super) fn new(root: &'a Node, from: Bound<&[u8]>) -> Ascend<'a> {
+    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Ascend<'a> {
         let way = match from {
             Bound::Included(key) | Bound::Excluded(key) => Way::To(key),
             Bound::Unbounded => Way::First,
         };
-        let cursor = Cursor::new(root, way);
+        let cursor = Cursor::new(table, way);
         let at = match from {
             Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|at| at),
             Bound::Excluded(key) => cursor.page.find(key).map_or_else(|at| at, |at| at + 1),
@@ -120,12 +123,12 @@ impl<'a> Iterator for Ascend<'a> {
 }
 
 impl<'a> Descend<'a> {
-    pub(super) fn new(root: &'a Node, from: Bound<&[u8]>) -> Descend<'a> {
+    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Descend<'a> {
         let way = match from {
             Bound::Included(key) | Bound::Excluded(key) => Way::To(key),
             Bound::Unbounded => Way::Last,
         };
-        let cursor = Cursor::new(root, way);
+        let cursor = Cursor::new(table, way);
         let at = match from {
             Bound::Included(key) => cursor.page.find(key).map_or_else(|at| at, |at| at + 1),
             Bound::Excluded(key) => cursor.page.find(key).unwrap_or_else(|at| at),

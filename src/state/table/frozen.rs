@@ -3,14 +3,23 @@
 use std::sync::Arc;
 use std::vec;
 
+use super::Table;
 use super::inner::{Children, Node};
+use super::leaf::Leaf;
 use super::page::{Key, Page, View};
+use super::paging::Paging;
+
+/// Away leaves are read together if they are adjacent on disk, up to this many bytes.
+const AHEAD: u64 = 256 << 10;
 
 /// Returns records in key order, and releases each page after it was read. A page that the live table has
 /// replaced since is freed then. One that it still uses is no longer shared, so the next write need not copy it.
 pub struct Frozen {
     /// Nodes still to be read; the next one is at the end.
     levels: Vec<vec::IntoIter<Node>>,
+    paging: Paging,
+    /// Away leaves that were read in advance; the next one is at the end.
+    ahead: Vec<Page>,
     page: Option<Page>,
     at: usize,
     count: u64,
@@ -19,8 +28,10 @@ pub struct Frozen {
 }
 
 impl Frozen {
-    pub(super) fn new(root: Node, count: u64, bytes: u64, digest: u128) -> Frozen {
-        Frozen { levels: vec![vec![root].into_iter()], page: None, at: 0, count, bytes, digest }
+    pub(super) fn new(table: &Table) -> Frozen {
+        let Table { count, bytes, digest, .. } = *table;
+        let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.tray.paging.for_view());
+        Frozen { levels, paging, ahead: Vec::new(), page: None, at: 0, count, bytes, digest }
     }
 
     /// Records in the whole table, whether read or not.
@@ -39,6 +50,14 @@ impl Frozen {
 
     pub fn digest(&self) -> u128 {
         self.digest
+    }
+
+    /// Whether the next record may cost a blocking read.
+    pub fn may_block(&self) -> bool {
+        let is_read = self.page.as_ref().is_none_or(|page| self.at == View(page).count());
+        let is_away =
+            |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Away(_)), ..]);
+        is_read && self.ahead.is_empty() && self.levels.last().is_some_and(is_away)
     }
 
     /// The next record.
@@ -61,7 +80,23 @@ impl Frozen {
                 continue;
             };
             match node {
-                Node::Leaf(leaf) => return Some(leaf.page().clone()),
+                Node::Leaf(Leaf::Here(resident)) => return Some(resident.page),
+                Node::Leaf(Leaf::Away(first)) => {
+                    if self.ahead.is_empty() {
+                        let mut run = vec![first];
+                        for node in self.levels.last()?.as_slice() {
+                            let Node::Leaf(Leaf::Away(next)) = node else { continue };
+                            if !run[run.len() - 1].home.is_just_before(next.home)
+                                || next.home.at > first.home.at + AHEAD
+                            {
+                                break;
+                            }
+                            run.push(*next);
+                        }
+                        self.ahead.extend(self.paging.read(&run).into_iter().rev());
+                    }
+                    return self.ahead.pop();
+                }
                 Node::Inner(inner) => {
                     // Exclusively owned if the live table has replaced it; otherwise both hold the children for a
                     // while.

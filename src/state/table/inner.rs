@@ -19,6 +19,8 @@ const COUNTS_PER_PAGE: usize = 16;
 /// The maximum number of children of a merged node, so that it does not soon split again.
 const MERGED: usize = FANOUT * 3 / 4;
 const LOW: usize = FANOUT / 4;
+/// The list of a node's leaves grows by this many. Doubling would waste memory that cannot be evicted.
+const GROWTH: usize = 16;
 /// Heads in a cache line.
 const LINE: usize = 8;
 
@@ -148,7 +150,14 @@ impl Separators {
         self.bytes.truncate(self.start(at));
         self.ends.truncate(at);
         self.respell();
+        self.shrink();
         right
+    }
+
+    fn shrink(&mut self) {
+        self.bytes.shrink_to_fit();
+        self.ends.shrink_to_fit();
+        self.heads.shrink_to_fit();
     }
 
     fn push(&mut self, separator: &[u8]) {
@@ -191,7 +200,11 @@ impl Children {
 
     fn split_off(&mut self, at: usize) -> Children {
         match self {
-            Children::Leaves(pages) => Children::Leaves(pages.split_off(at)),
+            Children::Leaves(pages) => {
+                let right = pages.split_off(at);
+                pages.shrink_to_fit();
+                Children::Leaves(right)
+            }
             Children::Inners(inners) => Children::Inners(inners.split_off(at)),
         }
     }
@@ -244,6 +257,7 @@ impl Inner {
 
     pub fn seal(mut self) -> Node {
         self.separators.respell();
+        self.separators.shrink();
         Node::Inner(Arc::new(self))
     }
 
@@ -267,13 +281,16 @@ impl Inner {
         let at = way.step();
         match &mut inner.children {
             Children::Leaves(pages) => {
-                let page = put.tray.changes.touch(&mut pages[at], way.place == Err(0));
+                let page = put.tray.touch(&mut pages[at], way.place == Err(0));
                 let split = page::put(page, way.place, put);
                 inner.records += u64::from(put.replaced.is_none());
                 if split.is_empty() {
                     return Vec::new();
                 }
                 for (i, (separator, page)) in split.into_iter().enumerate() {
+                    if pages.len() == pages.capacity() {
+                        pages.reserve_exact(GROWTH);
+                    }
                     pages.insert(at + 1 + i, put.tray.changes.adopt(page));
                     inner.separators.insert(at + i, &separator);
                 }
@@ -317,11 +334,12 @@ impl Inner {
         let at = inner.find(key);
         match &mut inner.children {
             Children::Leaves(pages) => {
-                let place = View(&pages[at]).find(key).expect("looked up before");
-                page::remove(tray.changes.touch(&mut pages[at], place == 0), place, tray);
-                if View(&pages[at]).count() == 0 {
+                let place = View(tray.paging.page(&pages[at])).find(key).expect("looked up before");
+                let page = tray.touch(&mut pages[at], place == 0);
+                page::remove(page, place, tray);
+                if View(page).count() == 0 {
                     inner.drop_child(at);
-                } else if View(&pages[at]).live() < PAGE_LOW {
+                } else if View(page).live() < PAGE_LOW {
                     inner.merge_near(at, tray);
                 }
             }
@@ -364,8 +382,8 @@ impl Inner {
                         continue;
                     }
                     let Some(page) = page::merge(one, other, tray) else { continue };
-                    *tray.changes.touch(&mut pages[left], false) = page;
-                    tray.changes.touch(&mut pages[right], true);
+                    *tray.touch(&mut pages[left], false) = page;
+                    tray.touch(&mut pages[right], true);
                     pages.remove(right);
                 }
                 Children::Inners(inners) => {

@@ -7,8 +7,11 @@ use quorate_base::sum::hash64;
 use super::inner::{FANOUT, Inner, Node};
 use super::leaf::{Away, Leaf};
 use super::page::{self, Key, Page};
+use super::paging::Paging;
 use super::tray::Tray;
+
 use super::{FIRST, STORED_KEY_MAX, Table, content};
+use crate::checkpoint::PartId;
 
 /// Records must be in strictly ascending order of keys, none of them longer than `KEY_MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -130,13 +133,15 @@ pub(crate) struct Skeleton {
     nodes: Vec<(Vec<u8>, Node)>,
     /// The node being filled, and the separator before it.
     open: Option<(Vec<u8>, Inner)>,
+    leaves: u64,
     count: u64,
 }
 
 impl Skeleton {
     /// Appends the next leaf. Its keys are not less than `separator`, and all earlier keys are.
-    pub fn push(&mut self, separator: &[u8], away: Arc<Away>) {
-        let leaf = Leaf::away(away);
+    pub fn push(&mut self, separator: &[u8], away: Away) {
+        let leaf = Leaf::Away(away);
+        self.leaves += 1;
         self.count += leaf.records() as u64;
         let (_, inner) = self.open.get_or_insert_with(|| (separator.to_vec(), Inner::of_leaves(WIDTH)));
         inner.push(separator, leaf);
@@ -150,11 +155,11 @@ impl Skeleton {
     }
 
     /// The size and the digest of the records come from the checkpoint.
-    pub fn finish(mut self, bytes: u64, digest: u128, notes: Option<Table>) -> Table {
+    pub fn finish(mut self, id: PartId, bytes: u64, digest: u128, notes: Option<Table>) -> Table {
         self.seal();
         let (root, notes) = (root_over(self.nodes), notes.map(Box::new));
-        let mut table =
-            Table { root, count: self.count, bytes, digest, notes, may_be_away: true, ..Table::default() };
+        let mut table = Table { root, count: self.count, bytes, digest, notes, ..Table::default() };
+        table.tray.paging = Paging::new(id, None, self.leaves);
         table.lower();
         table
     }

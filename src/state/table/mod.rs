@@ -7,7 +7,7 @@
 //! Every table maintains the sum of the 128-bit hashes of its records. The sum does not depend on the order of
 //! the writes: equal content has an equal digest.
 //!
-//! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may still be on disk (`leaf`).
+//! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk only (`paging`).
 //!
 //! Not supported: transactions, iterators that survive a write.
 
@@ -20,6 +20,7 @@ mod inner;
 mod leaf;
 mod load;
 mod page;
+mod paging;
 #[cfg(test)]
 mod tests;
 mod tray;
@@ -37,12 +38,12 @@ pub use frozen::Frozen;
 pub(crate) use image::{Image, Unpacker};
 use inner::{Children, Inner, Node};
 use leaf::Leaf;
-pub(crate) use leaf::Shelf;
-pub use leaf::{Away, Wants};
+pub use leaf::{Away, Want, Wants};
 pub(crate) use load::Skeleton;
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
 use page::{Put, View};
+pub(crate) use paging::Claim;
 use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
 pub use wants::Span;
@@ -66,8 +67,6 @@ pub struct Table {
     /// The paths found by the last `foresee`.
     ahead: Option<Box<Ahead>>,
     notes: Option<Box<Table>>,
-    /// The table was opened from a checkpoint, and some of its leaves may still be on disk.
-    may_be_away: bool,
 }
 
 /// A record's contribution to the digest.
@@ -117,7 +116,6 @@ impl Table {
             tray: Tray::default(),
             ahead: None,
             notes: None,
-            may_be_away: false,
         }
     }
 
@@ -146,15 +144,20 @@ impl Table {
     }
 
     #[inline]
+    fn page<'a>(&'a self, leaf: &'a Leaf) -> &'a [u8] {
+        self.tray.paging.page(leaf)
+    }
+
+    #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return found(page, key),
+            Node::Leaf(page) => return found(self.page(page), key),
             Node::Inner(inner) => inner,
         };
         loop {
             let at = node.find(key);
             match &node.children {
-                Children::Leaves(pages) => return found(&pages[at], key),
+                Children::Leaves(pages) => return found(self.page(&pages[at]), key),
                 Children::Inners(inners) => node = &inners[at],
             }
         }
@@ -164,7 +167,7 @@ impl Table {
     #[inline]
     pub fn first_from(&self, key: &[u8]) -> Option<(Key<'_>, &[u8])> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return first_in(page, key),
+            Node::Leaf(page) => return first_in(self.page(page), key),
             Node::Inner(inner) => inner,
         };
         loop {
@@ -173,7 +176,8 @@ impl Table {
                 // If `key` is after the last record of its page, the result is the first record of the next
                 // page, found with an iterator.
                 Children::Leaves(pages) => {
-                    return first_in(&pages[at], key).or_else(|| self.ascend(Bound::Included(key)).next());
+                    return first_in(self.page(&pages[at]), key)
+                        .or_else(|| self.ascend(Bound::Included(key)).next());
                 }
                 Children::Inners(inners) => node = &inners[at],
             }
@@ -182,7 +186,7 @@ impl Table {
 
     /// The number of records with keys less than `key`, without visiting them.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let below = |page: &Leaf| View(page).find(key).unwrap_or_else(|at| at) as u64;
+        let below = |leaf: &Leaf| View(self.page(leaf)).find(key).unwrap_or_else(|at| at) as u64;
         let mut node = match &self.root {
             Node::Leaf(page) => return below(page),
             Node::Inner(inner) => inner,
@@ -207,14 +211,14 @@ impl Table {
     fn locate(&self, key: &[u8]) -> Way {
         let mut way = Way::default();
         let (mut node, mut leaf) = match &self.root {
-            Node::Leaf(page) => (None, View(page)),
+            Node::Leaf(page) => (None, View(self.page(page))),
             Node::Inner(inner) => (Some(inner), View(&[])),
         };
         while let Some(inner) = node.take() {
             let at = inner.find(key);
             way.note(at);
             match &inner.children {
-                Children::Leaves(pages) => leaf = View(&pages[at]),
+                Children::Leaves(pages) => leaf = View(self.page(&pages[at])),
                 Children::Inners(inners) => node = Some(&inners[at]),
             }
         }
@@ -224,15 +228,15 @@ impl Table {
 
     /// The leaf at the end of a path, which may be outdated.
     #[inline]
-    fn leaf(&self, mut way: Way) -> Option<View<'_>> {
+    fn leaf(&self, mut way: Way) -> Option<&Leaf> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return Some(View(page)),
+            Node::Leaf(page) => return Some(page),
             Node::Inner(inner) => inner,
         };
         loop {
             let at = way.step();
             match &node.children {
-                Children::Leaves(pages) => return pages.get(at).map(|page| View(page)),
+                Children::Leaves(pages) => return pages.get(at),
                 Children::Inners(inners) => node = inners.get(at)?,
             }
         }
@@ -242,8 +246,10 @@ impl Table {
     #[inline]
     fn way_to(&mut self, key: &[u8]) -> Way {
         let seen = self.ahead.as_mut().and_then(|ahead| ahead.way_to(key)).filter(|way| {
-            let (Ok(at), Some(leaf)) = (way.place, self.leaf(*way)) else { return false };
-            at < leaf.count() && leaf.key(at) == *key
+            let (Ok(at), Some(leaf)) = (way.place, self.leaf(*way).and_then(Leaf::here)) else {
+                return false;
+            };
+            at < View(leaf).count() && View(leaf).key(at) == *key
         });
         seen.unwrap_or_else(|| self.locate(key))
     }
@@ -262,7 +268,7 @@ impl Table {
         make: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
         let way = self.way_to(key);
-        make(way.place.ok().and_then(|at| Some(self.leaf(way)?.value(at))), value);
+        make(way.place.ok().and_then(|at| Some(View(self.page(self.leaf(way)?)).value(at))), value);
         self.put_at(way, key, value);
     }
 
@@ -276,7 +282,7 @@ impl Table {
         let mut put = Put { key, value, key_sum, replaced: None, tray: &mut self.tray };
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
-                let split = page::put(put.tray.changes.touch(leaf, way.place == Err(0)), way.place, &mut put);
+                let split = page::put(put.tray.touch(leaf, way.place == Err(0)), way.place, &mut put);
                 split.into_iter().map(|(s, page)| (s, Node::Leaf(put.tray.changes.adopt(page)))).collect()
             }
             Node::Inner(inner) => {
@@ -310,8 +316,8 @@ impl Table {
         let (sum, len) = (content(hash64(key), value), key.len() + value.len());
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let at = View(leaf).find(key).expect("just seen");
-                page::remove(self.tray.changes.touch(leaf, at == 0), at, &mut self.tray);
+                let at = View(self.tray.paging.page(leaf)).find(key).expect("just seen");
+                page::remove(self.tray.touch(leaf, at == 0), at, &mut self.tray);
             }
             Node::Inner(inner) => {
                 inner.remove(key, &mut self.tray);
@@ -339,12 +345,12 @@ impl Table {
 
     /// Records in ascending order of keys.
     pub fn ascend(&self, from: Bound<&[u8]>) -> Ascend<'_> {
-        Ascend::new(&self.root, from)
+        Ascend::new(self, from)
     }
 
     /// Records in descending order of keys, from `from` down.
     pub fn descend(&self, from: Bound<&[u8]>) -> Descend<'_> {
-        Descend::new(&self.root, from)
+        Descend::new(self, from)
     }
 
     /// The records whose keys start with `start`.
@@ -355,7 +361,7 @@ impl Table {
     /// A copy of the current table that can be read in any way. Takes the same time for any size.
     pub fn view(&self) -> Table {
         let Table { root, count, bytes, digest, .. } = self;
-        let tray = Tray::with(self.tray.changes.for_view());
+        let tray = self.tray.for_view();
         Table {
             root: root.clone(),
             count: *count,
@@ -364,7 +370,6 @@ impl Table {
             tray,
             ahead: None,
             notes: None,
-            may_be_away: self.may_be_away,
         }
     }
 
@@ -376,7 +381,7 @@ impl Table {
 
     /// A frozen view of the current table, to be read once. Takes the same time for any size.
     pub fn freeze(&self) -> Frozen {
-        Frozen::new(self.root.clone(), self.count, self.bytes, self.digest)
+        Frozen::new(self)
     }
 }
 

@@ -186,9 +186,9 @@ fn a_page_is_released_once_it_is_read() {
     }
     let first = |table: &Table| match &table.root {
         Node::Inner(inner) => match &inner.children {
-            Children::Leaves(pages) => Arc::downgrade(pages[0].page()),
+            Children::Leaves(pages) => Arc::downgrade(pages[0].here().unwrap()),
             Children::Inners(inners) => match &inners[0].children {
-                Children::Leaves(pages) => Arc::downgrade(pages[0].page()),
+                Children::Leaves(pages) => Arc::downgrade(pages[0].here().unwrap()),
                 Children::Inners(_) => panic!("higher than expected"),
             },
         },
@@ -215,7 +215,7 @@ fn ascending_keys_fill_their_pages() {
     let mut add = |inner: &Inner| match &inner.children {
         Children::Leaves(leaves) => leaves.iter().for_each(|page| {
             pages += 1;
-            bytes += page.len();
+            bytes += page.here().unwrap().len();
         }),
         Children::Inners(_) => panic!("higher than expected"),
     };

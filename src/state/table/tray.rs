@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use super::changes::Changes;
+use super::leaf::Leaf;
 use super::page::{Page, RIM, STEP};
+use super::paging::Paging;
 
 /// The maximum number of free pages kept of each size.
 const SPARES: usize = 4;
@@ -23,11 +25,18 @@ pub(super) struct Tray {
     /// nodes count as many pages as take the same time.
     pub copied: u64,
     pub changes: Changes,
+    pub paging: Paging,
 }
 
 impl Tray {
-    pub fn with(changes: Changes) -> Tray {
-        Tray { changes, ..Tray::default() }
+    pub fn for_view(&self) -> Tray {
+        Tray { changes: self.changes.for_view(), paging: self.paging.for_view(), ..Tray::default() }
+    }
+
+    /// Returns the leaf's page for a change. `renames`: the change gives the leaf another first key, or removes the leaf.
+    #[inline]
+    pub fn touch<'a>(&mut self, leaf: &'a mut Leaf, renames: bool) -> &'a mut Page {
+        self.changes.touch(self.paging.settle(leaf), renames)
     }
 
     /// An exclusively owned page of `size` bytes, with arbitrary content.

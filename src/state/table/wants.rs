@@ -1,8 +1,11 @@
-//! Names the leaves that a reader is going to need and that are still on disk.
+//! Names the leaves that a reader is going to need and that are on disk only.
+
+use std::sync::atomic::Ordering;
 
 use super::Table;
+use super::image::Image;
 use super::inner::{Children, Inner, Node};
-use super::leaf::{Leaf, Wants};
+use super::leaf::{Away, Leaf, Want, Wants};
 
 /// The records that one slice of a scan may visit if each of them may cost a blocking read.
 const VISITS_AWAY: usize = 32;
@@ -17,16 +20,61 @@ pub struct Span<'a> {
 }
 
 impl Table {
-    /// Names the leaf of `key`, if it is away.
+    /// Names the leaf of `key`, if it is away. Otherwise marks it as used, which delays its eviction.
     pub fn want(&self, key: &[u8], wants: &mut Wants) {
-        self.want_range(Span { from: key, end: Some(key), back: false }, 0, wants);
+        self.name(&self.node_from(key).0[0], wants);
     }
 
-    /// Names the away leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
+    /// Like `want`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
     pub fn want_range(&self, span: Span<'_>, records: usize, wants: &mut Wants) -> usize {
+        self.leaves(span, records, |leaf| self.name(leaf, wants))
+    }
+
+    #[inline]
+    fn name(&self, leaf: &Leaf, wants: &mut Wants) {
+        match leaf {
+            Leaf::Here(resident) => resident.is_used.store(true, Ordering::Relaxed),
+            Leaf::Away(away) => wants.push(Want { id: self.tray.paging.id, away: *away }),
+        }
+    }
+
+    pub fn is_away(&self, key: &[u8]) -> bool {
+        self.node_from(key).0[0].here().is_none()
+    }
+
+    /// Reads the away leaves of a scan with blocking calls, as few as possible. For a view that is dropped after the scan.
+    pub fn borrow_range(&self, span: Span<'_>, records: usize) {
+        let mut leaves = Vec::new();
+        self.leaves(span, records, |leaf| {
+            if let Leaf::Away(away) = leaf {
+                leaves.push(*away);
+            }
+        });
+        leaves.sort_unstable_by_key(|away| away.home.at);
+        self.tray.paging.borrow_all(&leaves);
+    }
+
+    /// The leaves with the first `records` records from `from` on. Blocks for those that are away; `None` if one is damaged.
+    pub(crate) fn images_from(&self, from: &[u8], records: usize) -> Option<Vec<Image>> {
+        let mut images = Vec::new();
+        self.leaves(Span { from, end: None, back: false }, records, |leaf| {
+            images.push(match leaf {
+                Leaf::Here(resident) => Some(Image(resident.page.clone())),
+                Leaf::Away(away) => self.read_saved(*away),
+            });
+        });
+        images.into_iter().collect()
+    }
+
+    /// Reads a leaf of the newest checkpoint with a blocking call.
+    pub(crate) fn read_saved(&self, away: Away) -> Option<Image> {
+        self.tray.paging.try_read(&[away]).ok()?.pop().map(Image)
+    }
+
+    fn leaves(&self, span: Span<'_>, records: usize, mut each: impl FnMut(&Leaf)) -> usize {
         let mut seen = None;
         let mut each = |leaf: &Leaf| {
-            leaf.want(wants);
+            each(leaf);
             // The scan may begin behind all records of the first leaf.
             *seen.insert(seen.map_or(0, |seen| seen + leaf.records())) < records
         };
@@ -40,7 +88,7 @@ impl Table {
     /// Limits the visits of one slice of a scan that has not named its leaves, so that its thread stays responsive. The result
     /// depends on which leaves are in memory. So only queries may use it, and only to decide where they pause.
     pub fn visits(&self, most: usize) -> usize {
-        if self.may_be_away { most.min(VISITS_AWAY) } else { most }
+        if self.away() > 0 { most.min(VISITS_AWAY) } else { most }
     }
 }
 

@@ -38,6 +38,9 @@ pub struct Args {
     /// Disk space for all nodes together, such as 20G [default: the space of the file system]
     #[arg(long)]
     disk: Option<quorate_drive::config::Size>,
+    /// Memory for each node, such as 2G [default: an equal share of four fifths of the machine's]
+    #[arg(long)]
+    memory: Option<quorate_drive::config::Size>,
 }
 
 #[derive(clap::Subcommand)]
@@ -79,7 +82,9 @@ pub fn run(args: Args) -> Result<(), String> {
     let _ = std::fs::remove_file(dir.join("cluster.json"));
     let mut spec =
         Cluster::prepare(&dir, args.nodes, args.port_offset, args.connections, args.disk.map(|size| size.0))?;
-    spec.nodes.iter_mut().for_each(|node| node.divided_for = args.cores);
+    for node in &mut spec.nodes {
+        (node.divided_for, node.memory) = (args.cores, args.memory.map_or(node.memory, |size| size.0));
+    }
     let control = Control::open(&dir)?;
 
     let mut nodes = Vec::new();

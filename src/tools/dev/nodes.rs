@@ -41,6 +41,8 @@ pub struct NodeSpec {
     connections: Option<usize>,
     /// The space for its data directory: an equal share of that for all nodes.
     disk: u64,
+    /// Its memory budget, unless its configuration has one.
+    pub memory: u64,
 }
 
 impl NodeSpec {
@@ -110,6 +112,7 @@ impl Cluster {
                 divided_for: None,
                 connections,
                 disk,
+                memory: (drive::budget::default() / u64::from(count)).max(drive::budget::LEAST),
             })
         };
         let mut spec = Cluster { nodes: (1..=count).map(spec).collect::<Result<_, _>>()? };
@@ -216,11 +219,12 @@ impl Node {
             command.arg("--cores").arg(cores.to_string());
         }
         // The configuration's value wins: the user has written it there.
-        let said = serve::checked(Some(&spec.config), config::Args::default(), config::Args::default())?.disk;
-        command.arg("--disk").arg(said.unwrap_or(spec.disk).to_string());
+        let said = serve::checked(Some(&spec.config), config::Args::default(), config::Args::default())?;
+        command.arg("--disk").arg(said.disk.unwrap_or(spec.disk).to_string());
         if program == OWN_IMAGE {
-            // A development cluster. Another release may not know the flag.
+            // A development cluster. Another release may not know these flags.
             command.arg("--admin-write");
+            command.arg("--memory").arg(said.memory.unwrap_or(spec.memory).to_string());
         }
         command.envs([drive::tuning()]);
         command.stdin(Stdio::null()).stdout(copy(&log)?).stderr(log);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_base::ports::{File, Media};
-use quorate_base::{Block, BlockMut, Index, PAGE, date};
+use quorate_base::{Block, BlockMut, Index, date};
 use quorate_drive::{Dir, Files};
 use quorate_journal::parcel::Base;
 use quorate_journal::{Batch, Examined, Expect, Params, examine, snapshot};
@@ -114,20 +114,14 @@ fn newest_state(
     let indexes =
         found.snapshots.iter().rev().filter(|index| is_early(**index) && **index <= found.log.last());
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::Twin(*index)]) {
-        let Ok((base, length, root)) = snapshot_files::sealed(media, found.sup.cluster, file) else {
+        let Ok((base, _, root)) = snapshot_files::sealed(media, found.sup.cluster, file) else {
             continue;
         };
-        let mut read = |file, offset, into: &mut [u8]| media.read(file, offset, into);
         let loaded = match root {
-            Some(root) => checkpoints::load(base, &root, read).map(Some),
-            None => checkpoints::load_image(base, length, |offset, len| {
-                let mut pages = BlockMut::zeroed(snapshot::whole(offset % PAGE as u64 + len as u64) as usize);
-                let done = read(file, offset - offset % PAGE as u64, pages.bytes_mut());
-                done.map_or(Vec::new(), |()| pages.bytes()[offset as usize % PAGE..][..len].to_vec())
-            }),
+            Some(root) => checkpoints::load(base, &root, |file, offset, into| media.read(file, offset, into)),
+            None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
-        let snapshot = || standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine);
-        match loaded.and_then(|machine| machine.map_or_else(snapshot, Ok)) {
+        match loaded {
             Ok(machine) => return Ok((base, machine)),
             Err(damage) => why = damage,
         }

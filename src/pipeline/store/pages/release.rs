@@ -1,7 +1,7 @@
-//! Returns the space of free places to the file system while a peer's state is on this disk.
+//! Returns the space of free places to the file system while a peer's snapshot is on this disk.
 //!
 //! Page files normally keep their space, because freeing it delays the log. But they may take all that is planned for the state,
-//! and the image of a peer's checkpoint needs a file of its own.
+//! and a peer's snapshot needs a file of its own.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::store::Store;
 use crate::store::ops::Op;
 
 impl Store {
-    pub(in crate::store) fn on_snapshot_removed(&mut self, file: File, disk: &mut impl Disk) {
+    pub(super) fn on_snapshot_removed(&mut self, file: File, disk: &mut impl Disk) {
         self.pages.on_removed(file);
         if self.pages.has_fetched {
             self.release_free_places(disk);

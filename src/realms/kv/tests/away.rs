@@ -2,11 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_base::Block;
-use quorate_state::checkpoint::{
-    self, Damaged, Fetch, Group, Home, Ledger, Missing, Note, Opening, PartId, Parts, Writing,
-};
-use quorate_state::snapshot::Loaded;
+use quorate_state::checkpoint::{self, Bringer, Damaged, Fetch, Hand, Ledger, Note, PartId, Parts, Writing};
 
 use super::*;
 
@@ -14,16 +10,16 @@ const STRIP: u64 = 4096;
 const KEYS_COUNT: u64 = 6_000;
 const LEASE: u64 = 7;
 /// A scan may look into the leaf behind its end.
-const BLOCKING_MAX: u64 = 8;
+const BLOCKING_MAX: usize = 8;
 
-struct Keys(Table);
+struct Keys<'a>(&'a mut Kv);
 
-impl Parts for Keys {
+impl Parts for Keys<'_> {
     fn tables(&self) -> Vec<(PartId, Option<Note>)> {
         vec![([0, 0], Some(|_, _| None))]
     }
     fn table(&mut self, _: PartId) -> &mut Table {
-        &mut self.0
+        &mut self.0.store.tables[KEYS]
     }
     fn trails(&self) -> Vec<(PartId, &Trail)> {
         Vec::new()
@@ -33,18 +29,11 @@ impl Parts for Keys {
     }
 }
 
-#[derive(Clone)]
-struct Stream(Arc<Vec<u8>>);
-
-impl Stream {
-    fn bytes(&self, (at, len): (u64, usize)) -> &[u8] {
-        &self.0[at as usize..][..len]
-    }
-}
+struct Stream(Vec<u8>);
 
 impl Fetch for Stream {
-    fn read(&self, home: Home) -> Vec<u8> {
-        self.bytes((home.at, home.len as usize)).to_vec()
+    fn read(&self, at: u64, len: usize) -> Vec<u8> {
+        self.0[at as usize..][..len].to_vec()
     }
     fn give_up(&self, _: &Damaged) {}
 }
@@ -52,8 +41,7 @@ impl Fetch for Stream {
 /// A realm with one key in each leaf, and all of these leaves on disk.
 struct Started {
     kv: Kv,
-    missing: Missing,
-    stream: Stream,
+    stream: Arc<dyn Fetch>,
 }
 
 fn key(n: u64) -> Vec<u8> {
@@ -69,41 +57,33 @@ impl Started {
         for op in [grant].into_iter().chain((0..KEYS_COUNT).map(put)) {
             apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
         }
-        let (mut keys, mut ledger) = (Keys(std::mem::take(&mut kv.store.tables[KEYS])), Ledger::new(STRIP));
-        let (mut writing, mut stream) = (Writing::begin(&mut ledger, &mut keys, u64::MAX), Vec::new());
-        let (manifest, strips) = loop {
+        let (mut keys, mut ledger) = (Keys(&mut kv), Ledger::new(STRIP));
+        let (mut writing, mut stream) = (Writing::begin(&mut ledger, &mut keys, 1, u64::MAX), Vec::new());
+        loop {
             match writing.step(&mut ledger, &mut keys) {
                 checkpoint::Step::Strip(_, block) => stream.extend_from_slice(&block),
-                checkpoint::Step::Done { manifest, strips } => break (manifest, strips),
+                checkpoint::Step::Done { .. } => break writing.commit(&mut ledger),
                 _ => {}
             }
-        };
-        let stream = Stream(stream.into());
-        let mut opening =
-            Opening::new(&manifest, STRIP, strips.into_iter(), true, Some(Box::new(stream.clone()))).unwrap();
-        while !opening.is_ready() {
-            match opening.next_job() {
-                Some(job) => opening.take(&job, Block::copy_of(stream.bytes(job.span()))).unwrap(),
-                None if opening.has_work() => opening.work().unwrap(),
-                None => {}
-            }
         }
-        let mut opened = opening.finish().unwrap();
-        let Some((_, _, Loaded::Table(table))) = opened.parts.pop() else { panic!("a table was saved") };
-        kv.store.tables[KEYS] = table;
-        Started { kv, missing: opened.missing, stream }
+        let (stream, mut hand) = (Arc::new(Stream(stream)) as Arc<dyn Fetch>, Hand::default());
+        ledger.shelve(&mut keys, &stream);
+        (0..2).for_each(|_| while !ledger.evict(&mut hand, &mut keys) {});
+        assert_eq!(kv.store.tables[KEYS].away(), KEYS_COUNT);
+        Started { kv, stream }
     }
 
     /// Brings in the leaves that `name` lists, and then runs one turn.
     fn turn<R>(&mut self, what: &str, name: impl Fn(&Kv, &mut Wants), run: impl FnOnce(&mut Kv) -> R) -> R {
         let mut wants = Wants::new();
         name(&self.kv, &mut wants);
-        for group in wants.into_iter().filter_map(|leaf| Group::of(vec![leaf])) {
-            self.missing.bring(&group, self.stream.bytes(group.span())).unwrap();
+        for want in wants {
+            let bytes = self.stream.read(want.at(), want.away.home.len as usize);
+            Bringer::default().bring(&mut Keys(&mut self.kv), want, want.at(), &bytes).unwrap();
         }
-        let before = self.missing.blocking_reads();
+        self.kv.store.tables[KEYS].return_loans();
         let result = run(&mut self.kv);
-        let blocking = self.missing.blocking_reads() - before;
+        let blocking = self.kv.store.tables[KEYS].loans();
         assert!(blocking <= BLOCKING_MAX, "{blocking} blocking reads in one turn of {what}");
         result
     }
@@ -163,20 +143,27 @@ fn a_query_names_its_leaves() {
         let lease = Query::Lease { lease: LEASE, keys: true, from: key(2_000) };
         let query = if seed == 0 { lease } else { Query::Range(range(&mut rng)) };
         let (what, query) = (format!("{query:?}"), query.encode());
-        node.turn(&what, |kv, wants| kv.query_wants(&query, wants), |kv| kv.read(&query, &mut Vec::new()));
+        node.turn(
+            &what,
+            |kv, wants| _ = kv.query_wants(&query, wants),
+            |kv| kv.read(&query, &mut Vec::new()),
+        );
     }
 }
 
 #[test]
-fn a_picture_is_scanned_in_short_slices_until_all_leaves_are_in_memory() {
-    let Started { mut kv, mut missing, stream } = Started::new();
-    assert!(kv.picture().visits(VISITS) < VISITS / 10);
-    while missing.sort() {}
-    while let Some(group) = missing.next_group() {
-        missing.bring(&group, stream.bytes(group.span())).unwrap();
+fn a_picture_is_read_in_short_slices_and_keeps_no_leaf() {
+    let (picture, bounds) =
+        (Started::new().kv.picture(), ops::Bounds { revision: u64::MAX, ..Default::default() });
+    let (mut next, mut seen) = (Some(Vec::new()), 0);
+    while let Some(from) = next {
+        let before = seen;
+        next = picture.scan((&from, &[0]), &bounds, &mut picture.visits(VISITS), |_, _| (seen += 1, true).1);
+        assert!(seen - before < VISITS as u64 / 10);
     }
-    let mut keys = Keys(std::mem::take(&mut kv.store.tables[KEYS]));
-    while !missing.settle(&mut keys) {}
-    kv.store.tables[KEYS] = keys.0;
-    assert_eq!(kv.picture().visits(VISITS), VISITS);
+    let mut walk = crate::kv::Walk::default();
+    while !picture
+        .walk(&mut walk, &mut { VISITS }, |past| seen += u64::from(picture.is_newest(past, u64::MAX)))
+    {}
+    assert_eq!((seen, picture.store.tables[KEYS].loans()), (2 * KEYS_COUNT, 0));
 }

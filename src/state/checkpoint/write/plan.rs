@@ -2,9 +2,12 @@
 
 use std::ops::Bound;
 
+use quorate_base::planted::{self, Bug};
+
 use super::{Phase, Step, Writing};
-use crate::checkpoint::{Home, Ledger, PartId, Parts};
-use crate::table::Image;
+use crate::checkpoint::index::Entry;
+use crate::checkpoint::{Home, Ledger, Parts, split_key};
+use crate::table::{Claim, Wants};
 
 /// The work of one slice: inner nodes whose leaves are collected, entries that are retired, entries that the cleaner visits.
 /// Each takes about a quarter of a millisecond when the table is far larger than the CPU's caches.
@@ -13,6 +16,8 @@ const RETIRES: usize = 128;
 const VISITS: usize = 4000;
 /// Finding a leaf that has to move takes as long as visiting this many entries.
 const VISITS_PER_MOVE: usize = 24;
+/// The cleaner pauses while it waits for so many leaves.
+const MOVERS_MAX: usize = 128;
 
 /// For each changed leaf, the cleaner visits so many entries. So a tour ends before an eighth of the leaves have changed.
 const VISITS_PER_CHANGE: usize = 8;
@@ -23,14 +28,6 @@ const QUOTA_MIN: (usize, usize) = (64 << 10, 32);
 const RUNS_MAX: usize = 64;
 /// An estimate of the size of an entry in a run.
 const ENTRY_BYTES: u64 = 48;
-
-/// The leaf of this entry, unless it is away or has changed since the previous checkpoint.
-fn unchanged(key: &[u8], ledger: &Ledger, parts: &mut impl Parts) -> Option<(PartId, Image)> {
-    let (&id, key) = key.split_first_chunk().expect("a key of the index begins with an id");
-    let table = parts.table(id);
-    let saved = ledger.saved.get(&id).filter(|_| table.generation() == ledger.generation)?;
-    Some((id, table.unchanged(key, *saved)?))
-}
 
 impl Writing {
     pub(super) fn collect(&mut self, mut at: usize, ledger: &Ledger, parts: &mut impl Parts) -> Step {
@@ -48,7 +45,7 @@ impl Writing {
             }
             at += usize::from(table.collect(|image| {
                 self.leaf_bytes += image.size();
-                self.leaves.push_back((id, image));
+                self.leaves.push_back((id, image, self.index));
             }));
         }
         self.phase = Phase::Collect(at);
@@ -58,6 +55,21 @@ impl Writing {
     /// Removes the entry of this key from the index, if it has one.
     fn retire(&mut self, ledger: &mut Ledger, key: &[u8]) {
         self.set_entry(&mut ledger.index, key, &mut Vec::new());
+    }
+
+    /// The entry before this one is about to take over its range. That counts as a change, or a difference would omit it.
+    fn pass_range_on(&mut self, ledger: &mut Ledger, key: &[u8]) {
+        let mut entries = ledger.index.descend(Bound::Included(key));
+        let before = entries.next().filter(|(found, _)| *found == *key).and_then(|_| entries.next());
+        let Some((before, value)) = before.filter(|(before, _)| before.starts_with(&key[..2])) else {
+            return;
+        };
+        let (before, entry) = (before.to_vec(), Entry::of(value));
+        if entry.since != self.index && !planted::is(Bug::RemoveWithoutTrace) {
+            self.stream.usage.add(entry.away.home);
+            let mut value = Entry { since: self.index, ..entry }.to_vec();
+            self.set_entry(&mut ledger.index, &before, &mut value);
+        }
     }
 
     pub(super) fn retire_stale(&mut self, mut list: usize, mut at: usize, ledger: &mut Ledger) {
@@ -70,6 +82,7 @@ impl Writing {
             };
             whole.clear();
             whole.extend(id.iter().chain(key));
+            self.pass_range_on(ledger, &whole);
             self.retire(ledger, &whole);
             at += 1;
         }
@@ -91,74 +104,111 @@ impl Writing {
         Step::More
     }
 
-    /// Continues the tour. The changed leaves must be written by now. The cleaner takes each leaf from memory, so it reads
-    /// nothing from the disk. It skips a leaf that has changed since the checkpoint began: the next checkpoint writes that one.
-    pub(super) fn clean(&mut self, ledger: &Ledger, parts: &mut impl Parts) {
-        let Some(tour) = self.tour.as_mut().filter(|_| self.quota.0 > 0 && self.quota.1 > 0) else {
+    /// Continues the tour. The changed leaves must be written by now. The cleaner takes each leaf from memory, and asks for those
+    /// that are away. It skips a leaf that has changed since the checkpoint began: the next checkpoint writes that one.
+    pub(super) fn clean(&mut self, ledger: &Ledger, parts: &mut impl Parts) -> Step {
+        let has_toured = self.tour_some(ledger);
+        let mut wants = Wants::new();
+        self.movers.retain(|whole| {
+            let (id, key) = split_key(whole);
+            let Entry { away, since, .. } =
+                Entry::of(ledger.index.get(whole).expect("the tour has found it"));
+            let Some(saved) = ledger.saved(id, parts) else { return false };
+            // A repair takes care of a damaged strip. It may take long.
+            let is_damaged =
+                || away.home.strips(ledger.usage.strip_bytes).any(|strip| ledger.damaged.contains(&strip));
+            match parts.table(id).find_saved(key, away.home, saved) {
+                Claim::Here(image) => {
+                    parts.table(id).hold(key, self.generation);
+                    self.leaves.push_back((id, image, since));
+                }
+                Claim::Away(want) if !is_damaged() => {
+                    wants.push(want);
+                    return true;
+                }
+                Claim::Away(_) | Claim::Gone => {}
+            }
+            false
+        });
+        let is_idle = !has_toured && self.leaves.is_empty();
+        if !wants.is_empty() {
+            return Step::Wants(is_idle && (self.movers.len() >= MOVERS_MAX || !self.may_tour()), wants);
+        }
+        if is_idle && !self.may_tour() {
             self.phase = Phase::Blocks;
-            return;
-        };
+        }
+        Step::More
+    }
+
+    fn may_tour(&self) -> bool {
+        self.tour.is_some() && self.quota.0 > 0 && self.quota.1 > 0
+    }
+
+    /// Visits some entries, and lists the leaves to move. Returns false if the tour cannot continue now.
+    fn tour_some(&mut self, ledger: &Ledger) -> bool {
+        let may = self.may_tour() && self.movers.len() < MOVERS_MAX;
+        let Some(tour) = self.tour.as_mut().filter(|_| may) else { return false };
         let mut work = 0;
         for (key, value) in ledger.index.ascend(Bound::Excluded(&tour.after)) {
             (work, self.quota.0) = (work + 1, self.quota.0 - 1);
             let home = Home::take(&mut &*value).expect("the index in memory was checked");
-            if tour.empties(home, self.usage.strip_bytes) {
+            if tour.empties(home, self.stream.usage.strip_bytes) {
                 work += VISITS_PER_MOVE;
-                key.copy_to(&mut self.key);
-                if let Some((id, image)) = unchanged(&self.key, ledger, parts) {
-                    self.quota.1 = self.quota.1.saturating_sub(image.size());
-                    self.leaves.push_back((id, image));
-                }
+                self.quota.1 = self.quota.1.saturating_sub(home.len as usize);
+                self.movers.push_back(key.to_vec());
             }
             if self.quota.0 == 0 || self.quota.1 == 0 || work >= VISITS {
-                return key.copy_to(&mut tour.after);
+                key.copy_to(&mut tour.after);
+                return true;
             }
         }
         self.tour = None;
+        true
     }
 
     /// Sets the cleaner's quota, and returns the bytes that it is expected to move. It gets the same share of both parts of its
     /// work: of the entries to visit, and of the bytes to move.
     fn plan_cleaning(&mut self, ledger: &Ledger) -> u64 {
         let Some(tour) = &self.tour else { return 0 };
-        if !ledger.damaged.is_empty() {
-            self.quota = (usize::MAX, usize::MAX);
-            return tour.bytes;
-        }
         let visits = QUOTA_MIN.0.max(VISITS_PER_CHANGE * self.leaves.len());
         let share = u128::from(tour.bytes) * visits as u128 / u128::from(ledger.index.len().max(1));
         let bytes = (share.min(tour.bytes.into()) as usize).min(3 * self.leaf_bytes);
-        // A page in memory is larger than its canonical form.
-        self.quota = (visits, (bytes / 2 * 3).max(QUOTA_MIN.1 * self.usage.strip_bytes as usize));
+        // Leaves are not spread evenly over the index, so the quota has a margin.
+        self.quota = (visits, (bytes / 2 * 3).max(QUOTA_MIN.1 * self.stream.usage.strip_bytes as usize));
         bytes as u64
     }
 
     /// Decides which blocks of the trails to write, and whether to write the whole index.
     fn finish_plan(&mut self, ledger: &Ledger) -> Step {
-        let (size, moved) = (self.usage.strip_bytes, self.plan_cleaning(ledger));
+        let (size, moved) = (self.stream.usage.strip_bytes, self.plan_cleaning(ledger));
         let mut old = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
-        for (id, block) in std::mem::take(&mut self.blocks) {
+        let is_damaged = |home: Home| home.strips(size).any(|strip| ledger.damaged.contains(&strip));
+        for (id, block, since) in std::mem::take(&mut self.blocks) {
             while let Some(dropped) = old.next_if(|old| (old.id, old.first) < (id, block.first)) {
-                self.usage.remove(dropped.home);
+                self.stream.usage.remove(dropped.home);
             }
             // Entries are only appended, so a block with the same entries has the same bytes.
             let same = old.next_if(|old| {
                 (old.id, old.first, old.entries) == (id, block.first, block.ends.len() as u64)
-                    && !self.tour.as_ref().is_some_and(|tour| tour.empties(old.home, size))
             });
+            let moves =
+                |home| is_damaged(home) || self.tour.as_ref().is_some_and(|tour| tour.empties(home, size));
             match same {
+                Some(same) if moves(same.home) => {
+                    self.stream.usage.remove(same.home);
+                    self.blocks.push_back((id, block, same.since));
+                }
                 Some(same) => self.manifest.blocks.push(same),
-                None => self.blocks.push_back((id, block)),
+                None => self.blocks.push_back((id, block, since)),
             }
         }
-        old.for_each(|dropped| self.usage.remove(dropped.home));
+        old.for_each(|dropped| self.stream.usage.remove(dropped.home));
 
         // A run keeps a strip in use, however short it is.
         let length = |run: &Vec<Home>| run.iter().map(|home| u64::from(home.len)).sum::<u64>();
         let first = self.manifest.runs.first().map_or(0, length);
         let later: u64 = self.manifest.runs.iter().skip(1).map(|run| length(run).max(size)).sum();
         let new = ENTRY_BYTES * (self.changes.len() + self.leaves.len() as u64);
-        let is_damaged = |home: Home| home.strips(size).any(|strip| ledger.damaged.contains(&strip));
         self.is_whole = later + new.max(size) > first / 4
             || self.manifest.runs.len() >= RUNS_MAX
             || self.manifest.pieces().any(is_damaged);
@@ -166,11 +216,11 @@ impl Writing {
             std::mem::take(&mut self.manifest.runs)
                 .into_iter()
                 .flatten()
-                .for_each(|home| self.usage.remove(home));
+                .for_each(|home| self.stream.usage.remove(home));
         }
         self.phase = Phase::Leaves;
         let blocks: usize =
-            self.blocks.iter().map(|(_, block)| block.bytes.len() + 4 * block.ends.len()).sum();
+            self.blocks.iter().map(|(_, block, _)| block.bytes.len() + 4 * block.ends.len()).sum();
         Step::Planned((self.leaf_bytes + blocks) as u64 + moved + new + if self.is_whole { first } else { 0 })
     }
 }
