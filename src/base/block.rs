@@ -11,12 +11,13 @@ pub const PAGE: usize = 4096;
 #[derive(Clone)]
 struct Page([u8; PAGE]);
 
-/// The sizes, in pages, of which freed blocks are kept for reuse, and how many of each. These are the sizes of strips.
+/// The sizes, in pages, of which freed blocks are kept for reuse, and how many of each. These are the sizes of strips, and of the
+/// reads of single leaves.
 ///
 /// glibc serves an aligned request only from a hole that is larger than the block. So the hole that a strip leaves between two
 /// long-lived allocations never fits the next strip. Under load, such holes took 2.5 GB beside a state of 4.5 GB.
-const POOLED: [usize; 3] = [16, 32, 64];
-const SPARES_MAX: usize = 48;
+const POOLED: [usize; 6] = [1, 2, 3, 16, 32, 64];
+const SPARES_MAX: usize = 64;
 
 /// Shared by all threads, because one stage fills a strip and another one drops it.
 static SPARES: [Mutex<Vec<Vec<Page>>>; POOLED.len()] = [const { Mutex::new(Vec::new()) }; POOLED.len()];

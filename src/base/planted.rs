@@ -455,6 +455,8 @@ impl Bug {
                 | Bug::KeepOldNotes
                 | Bug::MoveChangedLeaf
                 | Bug::WantThenOnly
+                | Bug::EvictWanted
+                | Bug::RemoveWithoutTrace
                 | Bug::FreeWhenAbandoned
                 | Bug::ShiftResults
                 | Bug::ServeGoneSession

@@ -129,6 +129,8 @@ counters! {
         given_bytes: Total,
         /// Bytes of state that this node has received from peers.
         received_bytes: Total,
+        /// Differences that did not yield the peer's state, so that the whole state was fetched.
+        unfit_differences: Total,
         /// The memory that this process may take.
         memory_budget_bytes: Gauge,
         /// The memory that this process has allocated.

@@ -187,6 +187,8 @@ pub enum ApplyIn {
     },
     /// The next checkpoint must write the contents of this strip again.
     StripDamaged(Strip),
+    /// Another thread has found these leaves damaged, and waits for their repair.
+    Damaged(quorate_state::Wants),
     /// A peer whose own checkpoint is at `since` asks for a part of the difference to this one.
     Give {
         to: NodeId,
@@ -249,6 +251,8 @@ pub enum ApplyOut {
         root: Option<Arc<Root>>,
     },
     Receiving(u32, Received),
+    /// This root replaces the snapshot file of its index, which was too large for the memory.
+    Converted(Arc<Root>),
     /// A part of a difference, for a peer.
     Part {
         to: NodeId,

@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use quorate_base::{Block, Index, Nanos};
 use quorate_journal::parcel::{Base, Ease, StoreIn};
 use quorate_journal::snapshot;
-use quorate_realms::machine::Machine;
+use quorate_realms::machine::{CHECKPOINT_LEVEL, Machine};
+use quorate_state::checkpoint::{Converting, Ledger, Parts};
 use quorate_state::snapshot::{Damaged, Loader, Slice, View};
+
+use crate::checkpoints::Receiver;
 
 /// Records visited in one turn.
 pub const VISITS: usize = 1000;
@@ -115,6 +118,17 @@ pub struct Loading {
     second: bool,
     /// It is of a format that this build does not know.
     foreign: bool,
+    /// The state does not fit in memory. If its feature level allows that, it becomes a checkpoint with strips of this size.
+    pub converts_to: Option<u64>,
+    pub conversion: Option<Conversion>,
+}
+
+/// Writes a checkpoint from the leaves of a snapshot that is being read.
+pub struct Conversion {
+    converting: Converting,
+    pub receiver: Receiver,
+    /// The store knows of the checkpoint.
+    pub is_begun: bool,
 }
 
 impl Loading {
@@ -131,13 +145,18 @@ impl Loading {
             failed: None,
             second: false,
             foreign: false,
+            converts_to: None,
+            conversion: None,
         }
     }
 
     /// Starts over, once.
-    pub fn again(self) -> Option<Loading> {
-        (!self.second && !self.foreign)
-            .then(|| Loading { second: true, ..Loading::new(self.base, self.length) })
+    pub fn again(&self) -> Option<Loading> {
+        (!self.second && !self.foreign && self.conversion.is_none()).then(|| Loading {
+            second: true,
+            converts_to: self.converts_to,
+            ..Loading::new(self.base, self.length)
+        })
     }
 
     pub fn base(&self) -> Base {
@@ -152,7 +171,8 @@ impl Loading {
     /// The next read to start, if any.
     pub fn read(&mut self) -> Option<StoreIn> {
         let (index, offset) = (self.base.index, self.asked);
-        let full = self.under_way + self.early.len() >= READS;
+        let queued = self.conversion.as_ref().map_or(0, |conversion| conversion.receiver.queued());
+        let full = self.under_way + self.early.len() + queued >= READS;
         if full || self.failed.is_some() || offset >= self.length {
             return None;
         }
@@ -186,6 +206,29 @@ impl Loading {
         }
     }
 
+    /// Passes the new leaves on to the conversion. Returns false if there is none, or the file ends too early.
+    fn convert(&mut self, is_closed: bool) -> bool {
+        if let Some((strip_bytes, core)) =
+            self.converts_to.and_then(|bytes| Some((bytes, self.loader.first_realm()?)))
+        {
+            let mut machine = Machine::new();
+            let may = machine.install(core).is_ok() && machine.core().level() >= CHECKPOINT_LEVEL;
+            self.converts_to = None;
+            self.conversion = may.then(|| Conversion {
+                converting: Converting::new(self.base.index.0, machine.tables()),
+                receiver: Receiver::new(Nanos(0), self.base, &Ledger::new(strip_bytes), None),
+                is_begun: false,
+            });
+        }
+        let Some(Conversion { converting, receiver, .. }) = &mut self.conversion else { return false };
+        receiver.push(Nanos(0), converting.take(&mut self.loader));
+        if is_closed {
+            converting.finish(&self.loader).into_iter().for_each(|part| receiver.push(Nanos(0), part));
+            (self.loader, self.asked, self.fed) = (Loader::new(self.base.index), self.length, self.length);
+        }
+        is_closed || self.fed < self.length
+    }
+
     fn feed(&mut self, bytes: &[u8]) -> Result<Option<Box<Machine>>, Box<dyn std::fmt::Display>> {
         if bytes.is_empty() {
             return Err(Box::new("its file cannot be read"));
@@ -195,7 +238,7 @@ impl Loading {
                 matches!(why, Damaged::Version { version } if version != quorate_journal::pages::VERSION);
             Box::new(why) as Box<_>
         })?;
-        if !closed && self.fed < self.length {
+        if self.convert(closed) || !closed && self.fed < self.length {
             return Ok(None);
         }
         let loader = std::mem::replace(&mut self.loader, Loader::new(self.base.index));

@@ -1,10 +1,12 @@
 //! Statistics of the data directory, which any thread may read. The drive measures the file system every few seconds, and the
 //! apply stage reports on checkpoints.
 
-use std::sync::atomic::AtomicU64;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard};
 
 use quorate_observe::Counter;
+use quorate_state::table::Want;
 
 use crate::checkpoints::CheckpointCounters;
 
@@ -21,7 +23,20 @@ pub struct Volume {
     pub checkpoints: CheckpointCounters,
     /// Unlike a `Counter`, this has several writers.
     pub blocking_reads: AtomicU64,
-    damaged: Mutex<Vec<String>>,
+    /// `Damage::reported` is not empty.
+    pub has_reports: AtomicBool,
+    damage: Mutex<Damage>,
+}
+
+/// What the apply stage and other threads tell each other about damaged leaves.
+#[derive(Debug, Default)]
+pub struct Damage {
+    /// The places of some leaves that wait for their repair.
+    pub places: Vec<String>,
+    /// Leaves that blocking reads have found damaged.
+    pub reported: Vec<Want>,
+    /// The last leaves that peers have supplied. A picture still refers to their damaged homes.
+    pub repaired: VecDeque<(Want, Vec<u8>)>,
 }
 
 impl Volume {
@@ -30,9 +45,8 @@ impl Volume {
         self.state.read().max(self.state_alone.read() * self.is_alone.read())
     }
 
-    /// The places of some leaves that wait for their repair.
-    pub fn damaged(&self) -> MutexGuard<'_, Vec<String>> {
-        self.damaged.lock().expect("no holder of this lock can panic")
+    pub fn damage(&self) -> MutexGuard<'_, Damage> {
+        self.damage.lock().expect("no holder of this lock can panic")
     }
 }
 
@@ -40,9 +54,18 @@ impl Default for Volume {
     /// Before the first measurement: no bound.
     fn default() -> Volume {
         let [bound, taken, state, state_alone, is_alone] = Default::default();
-        let (checkpoints, blocking_reads, damaged) = Default::default();
-        let volume =
-            Volume { bound, taken, state, state_alone, is_alone, checkpoints, blocking_reads, damaged };
+        let (checkpoints, blocking_reads, has_reports, damage) = Default::default();
+        let volume = Volume {
+            bound,
+            taken,
+            state,
+            state_alone,
+            is_alone,
+            checkpoints,
+            blocking_reads,
+            has_reports,
+            damage,
+        };
         volume.state.set(u64::MAX);
         volume
     }

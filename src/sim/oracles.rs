@@ -35,6 +35,8 @@ struct View {
     saved: Index,
     /// The newest snapshot that was checked as a checkpoint.
     checkpoint: Index,
+    /// A view of the registers with leaves on disk, and the number of checkpoints since it was taken.
+    picture: Option<(quorate_state::Table, u8)>,
     /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
     hoped_for: Option<Vec<File>>,
     /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.

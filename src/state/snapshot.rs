@@ -132,10 +132,18 @@ impl Part {
 }
 
 impl Loaded {
-    fn sum(&self) -> (u64, u128) {
+    /// The number of records, and their digest.
+    pub fn sum(&self) -> (u64, u128) {
         match self {
             Loaded::Table(table) => (table.len(), table.digest()),
             Loaded::Trail(trail) => (trail.len(), trail.digest()),
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Loaded::Table(table) => table.bytes(),
+            Loaded::Trail(trail) => trail.bytes(),
         }
     }
 
@@ -466,6 +474,34 @@ impl Loader {
         self.parts = named;
         self.complete = true;
         Ok(())
+    }
+
+    /// The tables and trails that are complete.
+    pub fn parts(&self) -> &[(u8, u8, Loaded)] {
+        &self.parts
+    }
+
+    /// Takes the full pages of the current table. That table is then good only for its count and digest.
+    pub(crate) fn take_leaves(&mut self) -> Option<([u8; 2], Vec<crate::table::Image>)> {
+        let Some((realm, place, Growing::Table(table))) = &mut self.open else { return None };
+        Some(([*realm, *place], table.take_leaves()))
+    }
+
+    /// Like `take_leaves`, for a caller that only checks the snapshot. It keeps the tables of the first realm.
+    pub fn drop_leaves(&mut self) {
+        if self.open.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
+            self.take_leaves();
+        }
+    }
+
+    /// The tables of the first realm, which hold the feature level; `None` until they are complete.
+    pub fn first_realm(&self) -> Option<Vec<(u8, u8, Loaded)>> {
+        let view = |(realm, place, part): &(u8, u8, Loaded)| match part {
+            Loaded::Table(table) if *realm == 0 => Some((0, *place, Loaded::Table(table.view()))),
+            _ => None,
+        };
+        let is_past = self.complete || self.open.as_ref().is_some_and(|(realm, ..)| *realm > 0);
+        is_past.then(|| self.parts.iter().filter_map(view).collect())
     }
 
     /// The tables and trails, sorted by realm and place.

@@ -46,7 +46,12 @@ impl Cluster {
 
     /// Starts a cluster with another build's binary and the configuration that this binary writes.
     pub fn start_by(name: &str, program: &Path) -> Cluster {
-        Cluster::of(name, || Command::new(program), 3, None).expect("that takes no mounts")
+        Cluster::of(name, || Command::new(program), &[], 3, None).expect("that takes no mounts")
+    }
+
+    /// Passes these flags to `quorate dev`.
+    pub fn start_with(name: &str, flags: &[&str]) -> Cluster {
+        Cluster::of(name, || Command::new(QUORATE), flags, 3, None).expect("that takes no mounts")
     }
 
     pub fn start_without_io_uring(name: &str) -> Cluster {
@@ -55,15 +60,21 @@ impl Cluster {
             forbid_io_uring(&mut command);
             command
         };
-        Cluster::of(name, program, 3, None).expect("that takes no mounts")
+        Cluster::of(name, program, &[], 3, None).expect("that takes no mounts")
     }
 
     /// Gives each node its own file system of this size. Returns `None` if this user or machine cannot mount one.
     pub fn on_small_disks(name: &str, nodes: u8, megabytes: u64) -> Option<Cluster> {
-        Cluster::of(name, || Command::new(QUORATE), nodes, Some(megabytes))
+        Cluster::of(name, || Command::new(QUORATE), &[], nodes, Some(megabytes))
     }
 
-    fn of(name: &str, program: impl Fn() -> Command, nodes: u8, megabytes: Option<u64>) -> Option<Cluster> {
+    fn of(
+        name: &str,
+        program: impl Fn() -> Command,
+        flags: &[&str],
+        nodes: u8,
+        megabytes: Option<u64>,
+    ) -> Option<Cluster> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/blackbox");
         std::fs::create_dir_all(&root).unwrap();
         let dir = root.join(format!("{name}-{}", std::process::id()));
@@ -83,7 +94,10 @@ impl Cluster {
             }
             let mut command = program();
             let count = nodes.to_string();
-            command.args(["dev", "--nodes", &count, "--port-offset", &offset, "--data"]).arg(&dir);
+            command
+                .args(["dev", "--nodes", &count, "--port-offset", &offset, "--data"])
+                .arg(&dir)
+                .args(flags);
             let dev = command.stdout(Stdio::null()).spawn().unwrap();
             let mut cluster = Cluster { dir: dir.clone(), dev, disk: None, disks, doing: "starting".into() };
             let ready = within(PATIENCE, || match cluster.dev.try_wait().unwrap() {

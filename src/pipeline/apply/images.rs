@@ -13,8 +13,8 @@ use quorate_state::snapshot::Measure;
 
 use super::{Apply, Cursor};
 use crate::checkpoints::{Restored, Restoring};
-use crate::parcel::{ApplyIn, ApplyOut, FrozenState, Pickup};
-use crate::snapshots::{Loading, Saving};
+use crate::parcel::{ApplyIn, ApplyOut, FrozenState, Pickup, Received};
+use crate::snapshots::{Conversion, Loading, Saving};
 
 /// The log above the snapshot, as it was found at the start.
 #[derive(Debug, Default)]
@@ -58,8 +58,10 @@ impl Apply {
             ApplyIn::StripWritten { index } => {
                 self.checkpointer.on_written(index);
                 self.transfers.on_written(index);
+                self.conversion().into_iter().for_each(|conversion| conversion.receiver.on_written(index));
             }
             ApplyIn::StripDamaged(strip) => self.checkpointer.on_damaged(strip),
+            ApplyIn::Damaged(wants) => self.paging.pager.demand(None, &wants),
             ApplyIn::Give { to, root, since, part } => self.give(to, root, since, part),
             ApplyIn::Receive(next) => self.transfers.receive(next),
             ApplyIn::Part(part) => self.on_part(part),
@@ -140,6 +142,11 @@ impl Apply {
     }
 
     fn on_sealed(&mut self, index: Index, verified: bool, root: Option<Arc<Root>>) {
+        if let Some(base) = self.loading.as_ref().map(Load::base).filter(|base| base.index == index)
+            && self.conversion().is_some()
+        {
+            return self.on_converted(base, root);
+        }
         if self.checkpointer.running() == Some(index) {
             let news = match root {
                 Some(root) => self.checkpointer.commit(self.now, root, &mut self.machine),
@@ -162,13 +169,16 @@ impl Apply {
     /// Starts to load a snapshot. If the current state is newer, it is kept, because only a slot of the log was lost.
     fn load(&mut self, base: Base, length: u64, root: Option<Arc<Root>>, is_local: bool) {
         let Some(root) = root else {
-            self.loading = Some(Load::Snapshot(Box::new(Loading::new(base, length))));
+            let mut loading = Box::new(Loading::new(base, length));
+            let may = self.setup.reader.is_some() && !self.transfers.is_receiving();
+            loading.converts_to = (may && !self.setup.limits.fits(length)).then_some(self.setup.strip_bytes);
+            self.loading = Some(Load::Snapshot(loading));
             return self.read_on();
         };
         if !self.stateless && base.index <= self.applied {
             return self.keep_state(base);
         }
-        if !is_local && self.checkpointer.is_tight() {
+        if !is_local && !self.stateless && self.checkpointer.is_tight() {
             self.drop_state();
         }
         let (limits, fetch) = (self.setup.limits, self.setup.shelf(&root));
@@ -184,6 +194,44 @@ impl Apply {
         self.read_on();
     }
 
+    fn conversion(&mut self) -> Option<&mut Conversion> {
+        let Some(Load::Snapshot(loading)) = &mut self.loading else { return None };
+        loading.conversion.as_mut()
+    }
+
+    /// Does a slice of the conversion of a snapshot. Returns true if it has more to do at once.
+    fn convert_some(&mut self, base: Base) -> bool {
+        let (index, Some(conversion)) = (base.index, self.conversion()) else { return false };
+        if !std::mem::replace(&mut conversion.is_begun, true) {
+            tracing::info!(%index, "the snapshot does not fit in memory; making a checkpoint of it");
+            self.checkpointer.abandon(self.now).into_iter().for_each(|lost| self.notify_order(lost));
+            self.notify_order(ApplyOut::Store(StoreIn::CheckpointBegin {
+                index,
+                whole: 0,
+                allowance: None,
+                on: None,
+            }));
+            self.notify_order(ApplyOut::Store(StoreIn::Hurry { index: Some(index) }));
+            return true;
+        }
+        let has_work = conversion.receiver.has_work();
+        match has_work.then(|| conversion.receiver.step()) {
+            Some(Ok(Some(Received::Store(work)))) => self.notify_order(ApplyOut::Store(work)),
+            Some(Err(_)) => self.on_converted(base, None),
+            _ => self.read_on(),
+        }
+        has_work
+    }
+
+    fn on_converted(&mut self, base: Base, root: Option<Arc<Root>>) {
+        let Some(root) = root else {
+            let why = "does not fit in memory, and no checkpoint could be made of it; free disk space, or raise --memory";
+            return self.fail_load(base, format!("the snapshot at {} {why}", base.index), false);
+        };
+        self.notify_order(ApplyOut::Converted(root.clone()));
+        self.load(base, root.bytes(), Some(root), false);
+    }
+
     /// The inner nodes of two states would not fit in memory.
     fn drop_state(&mut self) {
         let mut empty = Machine::new();
@@ -193,6 +241,9 @@ impl Apply {
     }
 
     fn fail_load(&mut self, base: Base, why: String, foreign: bool) {
+        if self.conversion().is_some() {
+            self.notify_order(ApplyOut::Store(StoreIn::SnapshotDrop { index: base.index }));
+        }
         self.loading = None;
         self.transfers.wants_all |= self.checkpointer.root.is_some();
         if std::mem::take(&mut self.transfers.has_dropped_state) {
@@ -234,18 +285,18 @@ impl Apply {
 
     /// A snapshot that fails to load is read once more: the fault may have been in the reading.
     fn load_again(&mut self, why: String) {
-        let Some(Load::Snapshot(loading)) = self.loading.take() else { return };
+        let Some(Load::Snapshot(loading)) = &self.loading else { return };
         let (base, foreign) = (loading.base(), loading.is_foreign());
-        self.loading = loading.again().map(|again| Load::Snapshot(Box::new(again)));
-        match self.loading {
-            Some(_) => self.read_on(),
-            None => self.fail_load(base, why, foreign),
-        }
+        let Some(again) = loading.again() else { return self.fail_load(base, why, foreign) };
+        self.loading = Some(Load::Snapshot(Box::new(again)));
+        self.read_on();
     }
 
     /// Builds a slice of the tables of a checkpoint. Returns true if it has more to do at once.
     pub(super) fn restore_some(&mut self) -> bool {
-        let Some(Load::Checkpoint(restoring)) = &mut self.loading else { return false };
+        let Some(Load::Checkpoint(restoring)) = &mut self.loading else {
+            return self.loading.as_ref().map(Load::base).is_some_and(|base| self.convert_some(base));
+        };
         let base = restoring.base;
         let worked = restoring.work().inspect_err(|why| self.fail_load(base, why.clone(), false));
         self.read_on();

@@ -17,6 +17,8 @@ use crate::parcel::{ApplyOut, ReadItem, Reads};
 const QUERIES_AHEAD: usize = 64;
 /// The most queries that wait aside. Beyond that, a query that waits holds up the others.
 const PARKED_MAX: usize = 4096;
+/// The most repaired leaves that are kept for pictures: those of some strips.
+const REPAIRED_MAX: usize = 1024;
 /// Eviction passes one more inner node in a turn for each so many bytes above the budget.
 const EXCESS_PER_NODE: u64 = 32 << 10;
 const NODES: std::ops::RangeInclusive<u64> = 8..=512;
@@ -182,9 +184,15 @@ impl Apply {
 
     pub(super) fn on_lent_leaf(&mut self, from: NodeId, at: u64, bytes: &[u8]) {
         let Paging { pager, mending, .. } = &mut self.paging;
-        if mending.on_answer((&self.checkpointer.ledger, pager), &mut self.machine, at, bytes) {
+        if let Some(want) =
+            mending.on_answer((&self.checkpointer.ledger, pager), &mut self.machine, at, bytes)
+        {
             tracing::info!(%from, "a damaged leaf is repaired with the records of a peer");
             self.setup.volume.checkpoints.repaired_leaves.add(1);
+            let mut damage = self.setup.volume.damage();
+            damage.repaired.push_front((want, bytes.to_vec()));
+            damage.repaired.truncate(REPAIRED_MAX);
+            drop(damage);
             self.on_arrivals();
         }
     }
@@ -234,7 +242,7 @@ impl Apply {
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
         if volume.checkpoints.damaged_leaves.read() != self.paging.mending.count() {
             let names = self.checkpointer.root.as_ref().map(|root| self.paging.mending.names(root));
-            *volume.damaged() = names.unwrap_or_default();
+            volume.damage().places = names.unwrap_or_default();
             volume.checkpoints.damaged_leaves.set(self.paging.mending.count());
         }
     }

@@ -321,7 +321,7 @@ fn output_for_order_requests_another_turn() {
     let mut world = World::new();
     assert!(!world.apply.turn(Nanos(0)).again);
     let base = Base { index: Index(5), ..Base::default() };
-    world.order.0.send(ApplyIn::Load { base, length: 3 << 20, is_local: false });
+    world.order.0.send(ApplyIn::Load { base, length: 3 << 20, root: None, is_local: false });
     assert!(world.apply.turn(Nanos(0)).again, "it wants the first piece");
     assert!(matches!(world.order.1.take(), Some(ApplyOut::Store(_))));
     assert!(!world.apply.turn(Nanos(0)).again);

@@ -108,6 +108,7 @@ impl Apply {
 
     fn cannot_receive(&mut self, why: &Damaged) {
         tracing::error!("a peer's checkpoint cannot be received: {why}; asking for the whole state");
+        self.setup.volume.checkpoints.unfit_differences.add(matches!(why, Damaged::Shape(_)).into());
         (self.transfers.receiver, self.transfers.wants_all) = (None, true);
         self.report(Received::Failed);
     }

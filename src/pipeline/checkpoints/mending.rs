@@ -132,23 +132,21 @@ impl Mending {
         }
     }
 
-    /// Takes a peer's answer. Returns true if it has repaired a leaf.
+    /// Takes a peer's answer. Returns the leaf that it has repaired.
     pub fn on_answer(
         &mut self,
         (ledger, pager): (&Ledger, &mut Pager),
         parts: &mut impl Parts,
         at: u64,
         bytes: &[u8],
-    ) -> bool {
+    ) -> Option<Want> {
         let suspect =
             self.suspects.iter().find(|suspect| suspect.want().at() == at && self.rotten.contains_key(&at));
-        let Some(suspect) = suspect.filter(|suspect| pager.bringer.mend(parts, suspect, bytes)) else {
-            return false;
-        };
+        let suspect = suspect.filter(|suspect| pager.bringer.mend(parts, suspect, bytes))?;
         ledger.rewrite(parts, suspect);
         self.rotten.remove(&at);
         pager.end(at);
-        self.wake();
-        true
+        self.due = Nanos(0);
+        Some(suspect.want())
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use quorate_base::BlockMut;
 use quorate_base::planted::{self, Bug};
@@ -10,6 +11,7 @@ use quorate_base::ports::{DiskFault, File, PageReader};
 use quorate_journal::pages::Root;
 use quorate_journal::parcel::StoreIn;
 use quorate_state::checkpoint::{Damaged, Fetch, Read, Reading};
+use quorate_state::table::Want;
 
 use super::{Setup, Tickets};
 use crate::volume::Volume;
@@ -17,6 +19,9 @@ use crate::volume::Volume;
 /// The reads in flight: their number, and their bytes.
 const READS: usize = 64;
 const READ_BYTES: usize = 8 << 20;
+/// A blocked reader looks so often for a repaired leaf, and at this interval.
+const LOOKS: usize = 1500;
+const LOOK: Duration = Duration::from_millis(2);
 
 /// The reads of one piece of work. A read that fails is repeated once, because the fault may have been in the reading.
 pub struct Reads {
@@ -93,6 +98,21 @@ impl Fetch for Shelf {
     fn read(&self, at: u64, len: usize) -> Vec<u8> {
         self.volume.blocking_reads.fetch_add(1, Ordering::Relaxed);
         read_blocking(&self.root, (at, len), |file, offset, into| self.reader.read(file, offset, into))
+    }
+
+    /// The wait is in vain if this thread also runs a stage that the repair needs.
+    fn await_repair(&self, want: Want) -> Option<Vec<u8>> {
+        let look = || {
+            self.volume.damage().repaired.iter().find(|(of, _)| *of == want).map(|(_, bytes)| bytes.clone())
+        };
+        look().or_else(|| {
+            self.volume.damage().reported.push(want);
+            self.volume.has_reports.store(true, Ordering::Release);
+            (0..LOOKS).find_map(|_| {
+                std::thread::sleep(LOOK);
+                look()
+            })
+        })
     }
 
     fn give_up(&self, why: &Damaged) {

@@ -90,6 +90,10 @@ impl Receiver {
         self.receiving.push(part);
     }
 
+    pub fn queued(&self) -> usize {
+        self.receiving.queued()
+    }
+
     pub fn on_written(&mut self, index: Index) {
         self.in_flight = self.in_flight.saturating_sub(usize::from(index == self.base.index));
     }

@@ -179,6 +179,7 @@ impl Order {
             }
         }
         self.warn_of_slow_disk(now);
+        self.pass_on_damage();
         self.raise_level(now);
         if self.has_checkpoints()
             && self.snapshots.is_due(&self.limits)

@@ -442,6 +442,7 @@ impl Order {
                     let (epoch, offset) = (self.replica.promised(), part * PART as u64);
                     self.outbox.push((to, Msg::Part { epoch, index, offset, bytes }));
                 }
+                ApplyOut::Converted(root) => self.snapshots.add(root.index, root.bytes(), Some(root)),
                 ApplyOut::CannotGive { index } => self.replica.on_unreadable_snapshot(now, index),
                 ApplyOut::AskLeaf { at, request } => self.send_to_others(&Msg::AskLeaf { at, request }),
                 ApplyOut::Leaf { to, at, bytes } => self.outbox.push((to, Msg::HaveLeaf { at, bytes })),

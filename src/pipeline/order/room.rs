@@ -13,7 +13,7 @@ use crate::volume::Volume;
 #[derive(Debug)]
 pub struct Space {
     /// Disk space, as measured by the drive.
-    volume: Arc<Volume>,
+    pub volume: Arc<Volume>,
     /// The file system is full, although the data directory has not reached its bound.
     crowded: bool,
     /// The log has no spare segment.

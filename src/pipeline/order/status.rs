@@ -38,7 +38,7 @@ impl Order {
             removed: self.replica.is_removed(),
             room: self.room_status(),
             checkpoint: self.volume().checkpoints.all().collect(),
-            damaged: self.volume().damaged().clone(),
+            damaged: self.volume().damage().places.clone(),
             owes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now).1,
             counts: self.replica.counts,

@@ -1,6 +1,7 @@
 //! Passes on what peers, the apply stage and the store say about differences and damaged leaves.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, NodeId};
@@ -68,9 +69,10 @@ impl Order {
 
     /// The store has sealed a snapshot file or a root, or has given up.
     pub(super) fn on_sealed(&mut self, now: Nanos, index: Index, verified: bool) {
-        if self.replica.on_fetched_snapshot(now, index, verified) {
-            self.carry_out(now);
-        } else {
+        let is_fetched = self.replica.on_fetched_snapshot(now, index, verified);
+        self.carry_out(now);
+        // A failure may also be that of the conversion of a fetched snapshot.
+        if !is_fetched || !verified {
             self.lanes.apply.0.post(ApplyIn::SnapshotSealed {
                 index,
                 verified,
@@ -84,6 +86,14 @@ impl Order {
         let index = self.transfers.sealed.insert(root).index;
         if planted::is(Bug::ReceivedBeforeDurable) && self.transfers.receiving == Some(index) {
             self.on_sealed(now, index, true);
+        }
+    }
+
+    /// A blocked reader cannot wake the apply stage. This stage has a turn with every heartbeat.
+    pub(super) fn pass_on_damage(&mut self) {
+        let volume = &self.space.volume;
+        if volume.has_reports.load(Ordering::Relaxed) && volume.has_reports.swap(false, Ordering::Acquire) {
+            self.lanes.apply.0.post(ApplyIn::Damaged(std::mem::take(&mut volume.damage().reported)));
         }
     }
 

@@ -6,6 +6,7 @@ use quorate_state::table::Changed;
 use quorate_state::{Command, Table, Trail, Wants};
 
 use super::Machine;
+use crate::register::Registers;
 use crate::{Realm, kv, tree};
 
 impl Machine {
@@ -38,6 +39,10 @@ impl Machine {
     /// See `Realm::query_wants`.
     pub fn query_wants(&self, realm: u8, query: &[u8], wants: &mut Wants) -> bool {
         self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants))
+    }
+
+    pub fn registers(&self) -> &Registers {
+        &self.registers
     }
 
     /// The tables whose leaves may be away.

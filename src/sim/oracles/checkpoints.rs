@@ -1,4 +1,7 @@
-//! Invariants 39 to 41: checkpoints hold the state, stay intact while they count, and commands find their leaves in memory.
+//! Invariants 39 to 43: checkpoints hold the state and stay intact while they count, commands find their leaves in memory,
+//! differences fit, and pictures stay readable.
+
+use std::ops::Bound;
 
 use quorate_base::ports::{File, PageReader};
 use quorate_base::sum::hash64;
@@ -6,9 +9,13 @@ use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::checkpoints;
 use quorate_pipeline::node::Core;
 use quorate_realms::machine::CHECKPOINT_LEVEL;
+use quorate_state::Table;
 
 use super::{Oracles, is_whole};
 use crate::disk::VirtualDisk;
+
+/// A picture is read after so many checkpoints. By then the places of its leaves would have been used again.
+const PICTURE_AGE: u8 = 5;
 
 /// The root that this file holds, unless the file is damaged or a snapshot.
 pub fn root_in(image: &[u8]) -> Option<Root> {
@@ -26,10 +33,29 @@ impl Oracles {
         if counters.unforeseen_commands.read() > 0 {
             return Err(format!("41: node {me} applies a command whose leaves it has not requested"));
         }
+        if counters.unfit_differences.read() > 0 {
+            return Err(format!(
+                "42: node {me} has received a difference that does not yield the giver's state"
+            ));
+        }
+        let (registers, picture) =
+            (core.apply.machine().registers().table(), &mut self.views.entry(me).or_default().picture);
+        if picture.is_none() && registers.away() > 0 {
+            *picture = Some((registers.view(), 0));
+        }
         let Some(&newest) = replica.snapshots().last() else { return Ok(()) };
         if std::mem::replace(&mut self.views.entry(me).or_default().checkpoint, newest.index) == newest.index
         {
             return Ok(());
+        }
+        let picture = &mut self.views.entry(me).or_default().picture;
+        picture.iter_mut().for_each(|(_, age)| *age += 1);
+        if let Some((picture, _)) = picture.take_if(|(_, age)| *age > PICTURE_AGE) {
+            let mut read = Table::new();
+            picture.ascend(Bound::Unbounded).for_each(|(key, value)| _ = read.put(&key.to_vec(), value));
+            if read.digest() != picture.digest() {
+                return Err(format!("43: a picture of node {me} has changed since it was taken"));
+            }
         }
         // With two files for an index, one may be a damaged root that the other replaces. Pages that return to their old bytes
         // can add up to an intact root that was removed long ago.

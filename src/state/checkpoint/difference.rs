@@ -15,9 +15,11 @@
 //! 5 end
 //! ```
 
+mod convert;
 mod give;
 mod receive;
 
+pub use convert::Converting;
 pub use give::Giving;
 pub use receive::{Receipt, Receiving};
 

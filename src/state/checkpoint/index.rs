@@ -8,8 +8,8 @@
 //! value   home | number of records | log index of its last change | notes, as records;  empty if the leaf is gone
 //! ```
 
-use super::{Damaged, Home};
-use crate::table::Away;
+use super::{Damaged, Home, Note, PartId};
+use crate::table::{Away, Image};
 use crate::varint;
 
 pub const MALFORMED: Damaged = Damaged::Shape("its index is malformed");
@@ -73,6 +73,22 @@ impl Packer {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.key.clear();
+    }
+
+    /// Replaces the records by the notes of this leaf, and `key` by the leaf's key in the index.
+    pub fn describe(&mut self, id: PartId, image: &Image, note: Option<Note>, key: &mut Vec<u8>) {
+        self.clear();
+        if let Some(note) = note {
+            for (noted, value) in image.records() {
+                if let Some(length) = note(noted, value) {
+                    noted.copy_to(key);
+                    self.push(key, &value[..length]);
+                }
+            }
+        }
+        key.clear();
+        key.extend_from_slice(&id);
+        image.first_key().append_to(key);
     }
 
     pub fn push(&mut self, key: &[u8], value: &[u8]) {

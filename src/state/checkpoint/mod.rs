@@ -22,7 +22,7 @@ mod stream;
 mod tests;
 mod write;
 
-pub use difference::{Giving, Receipt, Receiving};
+pub use difference::{Converting, Giving, Receipt, Receiving};
 pub use ledger::Ledger;
 pub use memory::{Bringer, Fill, Hand};
 pub use open::{Leaves, Opened, Opening};
@@ -53,6 +53,10 @@ pub trait Parts {
 pub trait Fetch: Send + Sync {
     /// Blocks until this range of the stream is read. Returns no bytes if it cannot be read.
     fn read(&self, at: u64, len: usize) -> Vec<u8>;
+    /// The leaf is damaged. Blocks until a peer has supplied its bytes; `None` if that takes too long.
+    fn await_repair(&self, _want: Want) -> Option<Vec<u8>> {
+        None
+    }
     /// A leaf is damaged, but its table is in use already. The node must start over.
     fn give_up(&self, why: &Damaged);
 }

@@ -256,18 +256,8 @@ impl Writing {
         self.scratch.clear();
         let check = image.write(&mut self.scratch);
         let away = Away { home: self.stream.append(&self.scratch, check), records: image.count() as u32 };
-        self.packer.clear();
-        if let Some(note) = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1) {
-            for (noted, value) in image.records() {
-                if let Some(length) = note(noted, value) {
-                    noted.copy_to(key);
-                    self.packer.push(key, &value[..length]);
-                }
-            }
-        }
-        key.clear();
-        key.extend_from_slice(&id);
-        image.first_key().append_to(key);
+        let note = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
+        self.packer.describe(id, image, note, key);
         value.clear();
         Entry { away, since, notes: &self.packer.bytes }.write(value);
     }

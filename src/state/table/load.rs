@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::sum::hash64;
 
+use super::image::Image;
 use super::inner::{FANOUT, Inner, Node};
 use super::leaf::{Away, Leaf};
 use super::page::{self, Key, Page};
@@ -97,6 +98,14 @@ impl Builder {
         self.last = self.last_key().to_vec();
         self.bytes.clear();
         self.ends.clear();
+    }
+
+    /// Takes the pages that are full. The finished table lacks them, but has the count and the digest of all records.
+    pub(crate) fn take_leaves(&mut self) -> Vec<Image> {
+        let page = |(_, node): (Vec<u8>, Node)| {
+            if let Node::Leaf(Leaf::Here(leaf)) = node { Some(Image(leaf.page)) } else { None }
+        };
+        self.pages.drain(..).filter_map(page).collect()
     }
 
     pub fn finish(mut self) -> Table {

@@ -76,14 +76,21 @@ impl Paging {
         resident
     }
 
-    /// The caller cannot handle an error, and must not continue without the records. So a leaf that is damaged in two reads
-    /// ends the process.
+    /// The caller cannot handle an error, and must not continue without the records. So it waits for the repair of a damaged leaf.
+    /// If that does not come, the process ends.
     pub fn read(&self, leaves: &[Away]) -> Vec<Page> {
         let fetch = self.fetch.as_deref().expect("a table with away leaves can read them");
-        self.try_read(leaves).or_else(|_| self.try_read(leaves)).unwrap_or_else(|why| {
-            fetch.give_up(&why);
-            panic!("the checkpoint is damaged: {why}");
-        })
+        let repaired = |away: Away| {
+            let bytes = fetch.await_repair(Want { id: self.id, away }).unwrap_or_default();
+            Unpacker::default().unpack(away, &bytes).unwrap_or_else(|why| {
+                fetch.give_up(&why);
+                panic!("the checkpoint is damaged: {why}");
+            })
+        };
+        let alone = |away: &Away| {
+            self.try_read(&[*away]).map_or_else(|_| repaired(*away).0, |mut pages| pages.remove(0))
+        };
+        self.try_read(leaves).unwrap_or_else(|_| leaves.iter().map(alone).collect())
     }
 
     pub fn try_read(&self, leaves: &[Away]) -> Result<Vec<Page>, Damaged> {

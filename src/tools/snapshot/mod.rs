@@ -57,8 +57,8 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Save { file: Some(file), existing, nodes, .. } => save::once(&file, existing, &nodes),
         Action::Save { file: None, existing, kept, nodes } => kept.run(existing, nodes),
         Action::Verify { file } => {
-            let (standalone, checked, machine) = standalone::load(&file)?;
-            let (records, bytes) = machine.size();
+            let (standalone, checked, _, (records, bytes)) =
+                standalone::read(&file, drive::budget::default() / 2)?;
             println!(
                 "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
                 standalone.path.display(),
@@ -70,7 +70,8 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Replay(args) => replay::run(&args),
         Action::Restore { file, config, keys } => {
             let config = super::serve::checked(config.as_deref(), *keys, config::Args::default())?;
-            let (mut standalone, checked, machine) = standalone::load(&file)?;
+            let most = config.memory.unwrap_or_else(drive::budget::default) / 2;
+            let (mut standalone, checked, machine, _) = standalone::read(&file, most)?;
             let newest = machine.core().newest_life();
             drop(machine);
             let cluster =

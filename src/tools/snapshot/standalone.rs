@@ -106,11 +106,21 @@ pub fn verify(path: &Path) -> Result<Trailer, String> {
 
 /// Checks a snapshot, and loads it as a node would.
 pub fn load(path: &Path) -> Result<(StandaloneFile, Checked, Machine), String> {
+    read(path, u64::MAX).map(|(standalone, checked, machine, _)| (standalone, checked, machine))
+}
+
+/// Like `load`, and also returns the number of records and their bytes. If the snapshot is larger than `most`, its tables are
+/// only compared with their digests, and the machine has only the core realm.
+pub fn read(path: &Path, most: u64) -> Result<(StandaloneFile, Checked, Machine, (u64, u64)), String> {
     let (mut standalone, trailer) = look(path)?;
+    let is_large = trailer.length > most;
     let (mut loader, mut bad) = (Loader::new(trailer.index), None);
     let checked = standalone.check(&trailer, |bytes| {
         if bad.is_none() {
             bad = loader.feed(bytes).err();
+        }
+        if is_large {
+            loader.drop_leaves();
         }
     })?;
     let at = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
@@ -120,6 +130,9 @@ pub fn load(path: &Path) -> Result<(StandaloneFile, Checked, Machine), String> {
         None => {}
     }
     let mut machine = Machine::new();
-    machine.install(loader.finish().map_err(|e| at(&e))?).map_err(|e| at(&e))?;
-    Ok((standalone, checked, machine))
+    let mut parts = loader.finish().map_err(|e| at(&e))?;
+    let size = parts.iter().fold((0, 0), |sum, (.., part)| (sum.0 + part.sum().0, sum.1 + part.bytes()));
+    parts.retain(|(realm, ..)| *realm == 0 || !is_large);
+    machine.install(parts).map_err(|e| at(&e))?;
+    Ok((standalone, checked, machine, size))
 }

@@ -116,6 +116,11 @@ impl Receiving {
         self.parts.push_back(part);
     }
 
+    /// The number of parts that are not used up.
+    pub fn queued(&self) -> usize {
+        self.parts.len()
+    }
+
     /// Whether all parts are used up, and more are needed.
     pub fn is_starved(&self) -> bool {
         self.parts.is_empty() && !self.is_ended
