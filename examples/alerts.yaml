@@ -75,7 +75,9 @@ groups:
           runbook: docs/alarms.md#quoratediskslow
 
       - alert: QuorateDiskDamaged
-        expr: quorate_unknown_slots > 0 or quorate_bad_supers > 0 or increase(quorate_repairs[1d]) > 0
+        expr: >-
+          quorate_unknown_slots > 0 or quorate_bad_supers > 0 or increase(quorate_repairs[1d]) > 0
+          or quorate_checkpoint_damaged_strips > 0 or increase(quorate_checkpoint_repaired_leaves_total[1d]) > 0
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} has lost or corrupted data"

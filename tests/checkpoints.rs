@@ -180,7 +180,7 @@ fn restore_into_small_memory(saved: &Path, data: &Path) {
 
 #[test]
 fn a_member_gets_a_damaged_leaf_and_the_changes_that_it_has_missed_from_a_peer() {
-    let cluster = Cluster::start_with("checkpoints", &["--disk", "3G", "--memory", "200M"]);
+    let cluster = Cluster::start_with("checkpoints", &["--disk", "4500M", "--memory", "200M"]);
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let admin = |id| cluster.node(id).admin;
     let connect = |id| Client::connect(Config::new([cluster.node(id).native])).unwrap();

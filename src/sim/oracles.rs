@@ -35,8 +35,6 @@ struct View {
     saved: Index,
     /// The newest snapshot that was checked as a checkpoint.
     checkpoint: Index,
-    /// A view of the registers with leaves on disk, and the number of checkpoints since it was taken.
-    picture: Option<(quorate_state::Table, u8)>,
     /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
     hoped_for: Option<Vec<File>>,
     /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.
@@ -65,6 +63,8 @@ pub struct Oracles {
     snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
+    /// By node: a view of the registers with leaves on disk, and the number of checkpoints since it was taken.
+    pictures: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
     /// State digests by index.
     digests: BTreeMap<Index, (NodeId, u128)>,
 }
@@ -95,6 +95,7 @@ impl Oracles {
 
     /// Resets the record of a node's volatile state when its process starts.
     pub fn restarted(&mut self, node: NodeId) {
+        self.pictures.remove(&node);
         let view = self.views.entry(node).or_default();
         *view = View {
             kept: view.kept,

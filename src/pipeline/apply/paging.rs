@@ -17,8 +17,8 @@ use crate::parcel::{ApplyOut, ReadItem, Reads};
 const QUERIES_AHEAD: usize = 64;
 /// The most queries that wait aside. Beyond that, a query that waits holds up the others.
 const PARKED_MAX: usize = 4096;
-/// The most repaired leaves that are kept for pictures: those of some strips.
-const REPAIRED_MAX: usize = 1024;
+/// The bytes of repaired leaves that are kept for pictures, beside the last one.
+const REPAIRED_MAX: usize = 4 << 20;
 /// Eviction passes one more inner node in a turn for each so many bytes above the budget.
 const EXCESS_PER_NODE: u64 = 32 << 10;
 const NODES: std::ops::RangeInclusive<u64> = 8..=512;
@@ -190,8 +190,10 @@ impl Apply {
             tracing::info!(%from, "a damaged leaf is repaired with the records of a peer");
             self.setup.volume.checkpoints.repaired_leaves.add(1);
             let mut damage = self.setup.volume.damage();
+            while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_MAX {
+                damage.repaired.pop_back();
+            }
             damage.repaired.push_front((want, bytes.to_vec()));
-            damage.repaired.truncate(REPAIRED_MAX);
             drop(damage);
             self.on_arrivals();
         }

@@ -39,7 +39,7 @@ impl Oracles {
             ));
         }
         let (registers, picture) =
-            (core.apply.machine().registers().table(), &mut self.views.entry(me).or_default().picture);
+            (core.apply.machine().registers().table(), self.pictures.entry(me).or_default());
         if picture.is_none() && registers.away() > 0 {
             *picture = Some((registers.view(), 0));
         }
@@ -48,7 +48,7 @@ impl Oracles {
         {
             return Ok(());
         }
-        let picture = &mut self.views.entry(me).or_default().picture;
+        let picture = self.pictures.entry(me).or_default();
         picture.iter_mut().for_each(|(_, age)| *age += 1);
         if let Some((picture, _)) = picture.take_if(|(_, age)| *age > PICTURE_AGE) {
             let mut read = Table::new();

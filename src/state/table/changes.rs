@@ -16,7 +16,7 @@ use super::{Table, fetch};
 pub(crate) const FIRST: u32 = 1;
 
 pub(super) struct Changes {
-    generation: u32,
+    pub generation: u32,
     /// Keys that were first in a leaf when this generation began, and have lost that place. The index must drop their entries.
     stale: Keys,
     /// An estimate of the leaves that have changed in this generation.
@@ -164,7 +164,7 @@ impl Table {
     pub(crate) fn collect(&mut self, mut each: impl FnMut(Image)) -> bool {
         let changes = &self.tray.changes;
         let Some(collecting) = &changes.collecting else { return true };
-        let (leaves, next) = self.node_from(&collecting.from);
+        let (leaves, next) = self.changed_from(&collecting.from, collecting.saved);
         let changed =
             || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collecting.saved);
         changed().for_each(|leaf| fetch(leaf.page.as_ptr()));
@@ -178,12 +178,21 @@ impl Table {
     /// The leaves of one inner node, from the one that holds `key` on; and the upper bound of that node.
     #[inline]
     pub(super) fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
+        self.changed_from(key, 0)
+    }
+
+    /// Like `node_from`. But if a node above `key` has not changed after generation `saved`, returns no leaves and its bound.
+    #[inline]
+    fn changed_from(&self, key: &[u8], saved: u32) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,
         };
         let mut upper = None;
         loop {
+            if node.changed <= saved {
+                return (&[], upper);
+            }
             let at = node.find(key);
             match &node.children {
                 Children::Leaves(leaves) => return (&leaves[at..], upper),

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use super::Way;
 use super::leaf::Leaf;
 use super::page::{self, PAGE_LOW, PAGE_MAX, Put, View};
 use super::tray::Tray;
+use super::{FIRST, Way};
 
 /// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
 /// of its children.
@@ -43,6 +43,8 @@ pub(super) struct Inner {
     pub children: Children,
     /// Records in all leaves below this node.
     pub records: u64,
+    /// No leaf below this node has changed in a later generation. So a checkpoint can pass over a cold part of a table.
+    pub changed: u32,
 }
 
 #[derive(Clone, Default)]
@@ -226,9 +228,11 @@ impl Inner {
         }
         separators.respell();
         assert!(pages.is_empty() || inners.is_empty(), "all leaves have the same depth");
+        let leaves = pages.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
+        let changed = leaves.chain(inners.iter().map(|inner| inner.changed)).fold(FIRST, u32::max);
         let children = if inners.is_empty() { Children::Leaves(pages) } else { Children::Inners(inners) };
         let records = children.records(children.len());
-        Inner { separators, children, records }
+        Inner { separators, children, records, changed }
     }
 
     /// The child that contains `key`, if any does.
@@ -240,7 +244,7 @@ impl Inner {
     /// A node without children, for `push`.
     pub fn of_leaves(capacity: usize) -> Inner {
         let children = Children::Leaves(Vec::with_capacity(capacity));
-        Inner { separators: Separators::default(), children, records: 0 }
+        Inner { separators: Separators::default(), children, records: 0, changed: FIRST }
     }
 
     /// Appends a leaf. The separator of the first one is ignored. Call `seal` after the last one.
@@ -272,7 +276,9 @@ impl Inner {
         if Arc::strong_count(self) > 1 {
             tray.copied += (self.children.len() / COUNTS_PER_PAGE) as u64;
         }
-        Arc::make_mut(self)
+        let inner = Arc::make_mut(self);
+        inner.changed = tray.changes.generation;
+        inner
     }
 
     /// Writes a record into the leaf that `way` leads to.
@@ -321,7 +327,8 @@ impl Inner {
         let children = self.children.split_off(cut);
         let records = children.records(children.len());
         self.records -= records;
-        let right = Inner { separators: self.separators.split_off(cut), children, records };
+        let right =
+            Inner { separators: self.separators.split_off(cut), children, records, changed: self.changed };
         let separator = self.separators.at(cut - 1).to_vec();
         self.separators.remove(cut - 1);
         vec![(separator, Arc::new(right))]
@@ -407,7 +414,7 @@ impl Inner {
             self.separators.push(right.separators.at(at));
         }
         self.separators.respell();
-        self.records += right.records;
+        (self.records, self.changed) = (self.records + right.records, self.changed.max(right.changed));
         match (&mut self.children, right.children) {
             (Children::Leaves(pages), Children::Leaves(more)) => pages.extend(more),
             (Children::Inners(inners), Children::Inners(more)) => inners.extend(more),

@@ -134,7 +134,7 @@ impl Table {
     /// Puts a leaf that was read in its place. Returns false if the table no longer has that leaf on disk.
     pub(crate) fn bring(&mut self, away: Away, image: Image, key: &mut Vec<u8>) -> bool {
         image.first_key().copy_to(key);
-        let leaf = &mut self.node_from_mut(key)[0];
+        let leaf = &mut self.node_from_mut(key, FIRST)[0];
         let is_away = matches!(leaf, Leaf::Away(found) if *found == away);
         if is_away {
             *leaf = Leaf::new(image.0, FIRST);
@@ -164,7 +164,7 @@ impl Table {
     /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete, because that checkpoint moves it.
     pub(crate) fn hold(&mut self, key: &[u8], generation: u32) {
         if self.is_shelved()
-            && let Leaf::Here(resident) = &mut self.node_from_mut(key)[0]
+            && let Leaf::Here(resident) = &mut self.node_from_mut(key, generation)[0]
         {
             resident.generation = resident.generation.max(generation);
         }
@@ -173,7 +173,8 @@ impl Table {
     /// Makes the next checkpoint write the leaf of `key` again.
     pub(crate) fn rewrite(&mut self, key: &[u8]) {
         let mut tray = std::mem::take(&mut self.tray);
-        tray.touch(&mut self.node_from_mut(key)[0], false);
+        let generation = tray.changes.generation;
+        tray.touch(&mut self.node_from_mut(key, generation)[0], false);
         self.tray = tray;
     }
 
@@ -196,7 +197,7 @@ impl Table {
             }
         }
         if !victims.is_empty() {
-            let (leaves, mut evicted) = (self.node_from_mut(key), 0);
+            let (leaves, mut evicted) = (self.node_from_mut(key, FIRST), 0);
             for at in victims {
                 let page = leaves[at].here().map(|page| View(page)).filter(|page| page.count() > 0);
                 if let Some(away) = page.and_then(|page| entry_of(page.key(0))) {
@@ -209,14 +210,15 @@ impl Table {
         next
     }
 
-    /// Like `node_from`, for changes that leave the records as they are.
-    fn node_from_mut(&mut self, key: &[u8]) -> &mut [Leaf] {
+    /// Like `node_from`, for changes that leave the records as they are. They give a leaf at most this generation.
+    fn node_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),
             Node::Inner(inner) => Arc::make_mut(inner),
         };
         loop {
             let at = node.find(key);
+            node.changed = node.changed.max(generation);
             match &mut node.children {
                 Children::Leaves(leaves) => return &mut leaves[at..],
                 Children::Inners(inners) => node = Arc::make_mut(&mut inners[at]),
