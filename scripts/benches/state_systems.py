@@ -164,12 +164,13 @@ class Cluster:
         words = [f"{self.args.bin}/quorate", "dev", "--nodes", self.system[-1], "--data", self.data]
         words += ["--port-offset", str(self.args.port_offset)]
         if self.args.disk:
-            self.settings = {"--disk": self.args.disk}
-            words += ["--disk", self.args.disk]
+            self.settings["--disk"] = self.args.disk
+        words += [word for setting in self.settings.items() for word in setting]
         self.dev = subprocess.Popen(words, stdout=self.log, stderr=self.log)
+        deadline = time.monotonic() + PATIENCE_SECS
         while not self.file.exists():
-            if self.dev.poll() is not None:
-                raise Failure("quorate dev has ended")
+            if self.dev.poll() is not None or time.monotonic() > deadline:
+                raise Failure("quorate dev has not started its nodes")
             time.sleep(0.05)
 
     def start_peer(self):
@@ -220,7 +221,7 @@ class Cluster:
             node.end(signal.SIGKILL)
         if self.dev:
             self.dev.terminate()
-            self.dev.wait()
+            self.dev.wait(PATIENCE_SECS)
         elif not self.nodes and (self.data / "nodes").exists():
             subprocess.run(["scripts/peers", "stop", self.system, "--data", self.data])
         self.log.close()
