@@ -71,6 +71,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     tuning.kv_compacts = config.kv_compacts.then_some(u64::MAX);
     let memory = config.memory.unwrap_or_else(budget::default);
     budget::apply(memory, &mut tuning);
+    tuning.checkpoints.sleep = |time| std::thread::sleep(std::time::Duration::from_nanos(time.0));
     let loops = &config.loops;
     let bells = loops.iter().map(|_| Doorbell::new()).collect::<Result<Vec<_>, _>>();
     let bells = bells.map_err(StartError::Thread)?;

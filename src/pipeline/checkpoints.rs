@@ -51,6 +51,8 @@ pub struct CheckpointLimits {
     pub scrub_period: Nanos,
     /// How long clients may wait for a damaged leaf. Then the node starts over, to fall back to another checkpoint.
     pub mend_patience: Nanos,
+    /// Blocks the thread of a reader that waits for a repair.
+    pub sleep: fn(Nanos),
 }
 
 impl CheckpointLimits {
@@ -78,6 +80,7 @@ impl Default for CheckpointLimits {
             changed_max: u64::MAX / 4,
             scrub_period: Nanos::from_millis(600_000),
             mend_patience: Nanos::from_millis(5_000),
+            sleep: |_| {},
         }
     }
 }

@@ -181,7 +181,7 @@ impl Found {
             self.add(
                 Grade::Warning,
                 format!("Node {id} takes more memory than its budget."),
-                "Compact the history, or raise --memory: history, leases, sessions and Consul's data cannot stay on disk.",
+                "Compact the history, or raise --memory: history, leases, sessions and the catalog cannot stay on disk.",
             );
         }
         if counted("damaged_leaves") > 0 {

@@ -133,7 +133,8 @@ impl Pager {
                 last.away.home.is_just_before(next.away.home) && next.at() < run[0].at() + RUN_BYTES
             })
         };
-        while let Some(want) = self.queue.pop_front_if(|next| joins(&run, next)) {
+        while let Some(want) = self.queue.front().copied().filter(|next| joins(&run, next)) {
+            self.queue.pop_front();
             if let Some(state) = self.states.get_mut(&want.at()).filter(|state| **state == State::Queued) {
                 *state = State::Reading;
                 run.push(want);

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use quorate_base::BlockMut;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{DiskFault, File, PageReader};
+use quorate_base::{BlockMut, Nanos};
 use quorate_journal::pages::Root;
 use quorate_journal::parcel::StoreIn;
 use quorate_state::checkpoint::{Damaged, Fetch, Read, Reading};
@@ -21,7 +20,7 @@ const READS: usize = 64;
 const READ_BYTES: usize = 8 << 20;
 /// A blocked reader looks so often for a repaired leaf, and at this interval.
 const LOOKS: usize = 1500;
-const LOOK: Duration = Duration::from_millis(2);
+const LOOK: Nanos = Nanos(2_000_000);
 
 /// The reads of one piece of work. A read that fails is repeated once, because the fault may have been in the reading.
 pub struct Reads {
@@ -83,6 +82,7 @@ struct Shelf {
     root: Arc<Root>,
     reader: Arc<dyn PageReader>,
     volume: Arc<Volume>,
+    sleep: fn(Nanos),
 }
 
 impl Setup {
@@ -90,7 +90,12 @@ impl Setup {
     pub fn shelf(&self, root: &Arc<Root>) -> Option<Arc<dyn Fetch>> {
         let root =
             if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
-        Some(Arc::new(Shelf { root, reader: self.reader.clone()?, volume: self.volume.clone() }))
+        Some(Arc::new(Shelf {
+            root,
+            reader: self.reader.clone()?,
+            volume: self.volume.clone(),
+            sleep: self.limits.sleep,
+        }))
     }
 }
 
@@ -109,7 +114,7 @@ impl Fetch for Shelf {
             self.volume.damage().reported.push(want);
             self.volume.has_reports.store(true, Ordering::Release);
             (0..LOOKS).find_map(|_| {
-                std::thread::sleep(LOOK);
+                (self.sleep)(LOOK);
                 look()
             })
         })

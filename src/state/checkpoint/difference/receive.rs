@@ -140,9 +140,9 @@ impl Receiving {
             if !self.has_work() {
                 break;
             }
-            if let Some(slot) = self.queue.pop_front_if(|slot| !matches!(slot, Slot::Cut { .. })) {
+            if let Some(Slot::Ready(..) | Slot::Empty) = self.queue.front() {
                 self.first += 1;
-                if let Slot::Ready(key, value) = slot {
+                if let Some(Slot::Ready(key, value)) = self.queue.pop_front() {
                     self.add_entry(&key, &value)?;
                 }
             } else if self.queue.len() >= QUEUE_MAX || self.is_ended && !self.queue.is_empty() {
