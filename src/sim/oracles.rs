@@ -334,7 +334,12 @@ impl Oracles {
         let waits = (replica.is_starting() || replica.is_stateless()) && !replica.is_starting_over();
         // Partly fetched snapshots may be deleted.
         let snapshots = own.iter().rev().take_while(|(file, _)| file.snapshot().is_some());
-        let files = || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).collect();
+        // A node that has dropped its state for a peer's needs only those of its own from the base on.
+        let (newest, is_own) = (view.snapshot, view.snapshot.0 > 0);
+        let counts = |file: &File| !is_own || (Some(base)..=Some(newest)).contains(&file.snapshot());
+        let files = || {
+            snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(counts).collect()
+        };
         view.hoped_for = waits.then(|| view.hoped_for.take().unwrap_or_else(files));
         let mut hoped_for = view.hoped_for.iter().flatten();
         if let Some(gone) = hoped_for.find(|file| !own.contains_key(file)) {

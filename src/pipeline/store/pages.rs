@@ -57,6 +57,8 @@ pub(super) struct Pages {
     used: Vec<Weak<Root>>,
     /// Snapshot files that may be roots, but were not read at the start.
     unread: Vec<File>,
+    /// The number of places at the start. Such a root may list any of them, and the next start may be able to read it.
+    old_places: u32,
     /// A fetch has begun since the last checkpoint, so places that become free are released.
     has_fetched: bool,
     /// The releases in flight. No strip is written meanwhile.
@@ -91,12 +93,14 @@ impl Pages {
         let ends = found.files.iter().map(|&(nth, len)| nth * per_file + len.div_ceil(strip_bytes) as u32);
         let listed = found.roots.iter().flat_map(|(_, root)| &root.strips).map(|strip| strip.place + 1);
         let newest = found.roots.last().filter(|_| planted::is(Bug::StripsOfNewestRoot));
+        let places = ends.chain(listed).max().unwrap_or(0);
         Pages {
             strip_bytes,
             current: newest.map(|(_, root)| root.clone()),
             used: found.roots.iter().map(|(_, root)| Arc::downgrade(root)).collect(),
             scrubber,
-            places: ends.chain(listed).max().unwrap_or(0),
+            places,
+            old_places: places,
             unread: found.unread,
             files: found.files.iter().map(|file| file.0).collect(),
             roots: found.roots.into_iter().collect(),
@@ -130,9 +134,8 @@ impl Pages {
     /// This snapshot file is gone, or is being replaced.
     fn on_removed(&mut self, file: File) {
         self.unread.retain(|unread| *unread != file);
-        if self.roots.remove(&file).is_some() {
-            self.find_free();
-        }
+        self.roots.remove(&file);
+        self.find_free();
     }
 
     fn set_current(&mut self, root: Option<Arc<Root>>) {
@@ -151,6 +154,7 @@ impl Pages {
     /// The free places, in descending order.
     fn unheld(&self) -> Vec<u32> {
         let mut is_held = vec![false; self.places as usize];
+        is_held[..self.old_places as usize].fill(!self.unread.is_empty());
         let used: Vec<_> = self.used.iter().filter_map(Weak::upgrade).collect();
         let roots = used.iter().filter(|_| !planted::is(Bug::ReuseStripEarly)).chain(&self.current);
         let written = self.attempt.iter().flat_map(|attempt| &attempt.strips);
@@ -194,8 +198,13 @@ impl Store {
         result: Result<Option<Block>, DiskFault>,
         disk: &mut impl Disk,
     ) {
-        if let snapshots::Step::Leave(file) = op.2 {
+        // A root that could not be removed keeps its places: the next start finds it.
+        if let (snapshots::Step::Leave(file), Ok(_)) = (op.2, &result) {
             self.on_snapshot_removed(file, disk);
+        }
+        // A file that could not be created cannot be removed either.
+        if let (snapshots::Step::Create, Err(_)) = (op.2, &result) {
+            self.pages.on_removed(self.snapshots.free_name(op.0));
         }
         let before = self.out.len();
         self.snapshots.on_disk(op, result, &mut self.ops, disk, &mut self.out);

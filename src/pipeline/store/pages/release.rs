@@ -22,10 +22,6 @@ impl Store {
 
     pub(super) fn release_free_places(&mut self, disk: &mut impl Disk) {
         let pages = &mut self.pages;
-        // Another build or machine may be able to read such a file, and would need its strips.
-        if !pages.unread.is_empty() {
-            return;
-        }
         let (size, mut free) = (pages.strip_bytes, pages.unheld());
         let file_of = |place: u32| place / places_per_file(size);
         free.reverse();
