@@ -334,9 +334,9 @@ impl Oracles {
         let waits = (replica.is_starting() || replica.is_stateless()) && !replica.is_starting_over();
         // Partly fetched snapshots may be deleted.
         let snapshots = own.iter().rev().take_while(|(file, _)| file.snapshot().is_some());
-        // A node that has dropped its state for a peer's needs only those of its own from the base on.
-        let (newest, is_own) = (view.snapshot, view.snapshot.0 > 0);
-        let counts = |file: &File| !is_own || (Some(base)..=Some(newest)).contains(&file.snapshot());
+        // A node that has dropped its state for a peer's needs only the newest of its own.
+        let newest = view.snapshot;
+        let counts = |file: &File| newest.0 == 0 || file.snapshot() == Some(newest);
         let files = || {
             snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(counts).collect()
         };
