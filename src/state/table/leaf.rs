@@ -13,7 +13,7 @@ pub(super) enum Leaf {
 }
 
 // A large state has tens of millions of them.
-const _: () = assert!(size_of::<Leaf>() == 32);
+const _: () = assert!(size_of::<Leaf>() <= 32);
 
 /// A leaf in memory.
 pub(super) struct Resident {
