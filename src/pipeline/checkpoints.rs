@@ -1,7 +1,7 @@
 //! Checkpoints in the apply stage, from feature level 3 on. `quorate_state::checkpoint` has their format.
 //!
-//! [`Checkpointer`] decides when to write one, and passes its strips to the store. [`Restoring`] opens one, and [`load`] does that
-//! for the tools. [`Pager`] reads the leaves that are on disk only, and [`Mending`] repairs damaged ones. [`Giver`] and
+//! [`Checkpointer`] decides when to write one, and passes its strips to the store. [`Restoring`] opens one, and [`load`] does
+//! that for the tools. [`Pager`] reads the leaves that are on disk only, and [`Mending`] repairs damaged ones. [`Giver`] and
 //! [`Receiver`] bring a checkpoint to a peer.
 //!
 //! To the replica, a checkpoint is a snapshot at some index. Each node chooses these indexes itself.

@@ -249,7 +249,7 @@ impl Apply {
         }
     }
 
-    /// Requests the leaves of another batch, so that they are read while earlier ones are applied. Returns false if there is none.
+    /// Requests the leaves of another batch, to be read while earlier ones are applied. Returns false if there is none.
     fn look_ahead(&mut self) -> bool {
         let Paging { pager, wants, looked_ahead, is_on, .. } = &mut self.paging;
         let skip = looked_ahead.0.saturating_sub(self.applied.0) as usize;

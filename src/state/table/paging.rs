@@ -76,8 +76,8 @@ impl Paging {
         resident
     }
 
-    /// The caller cannot handle an error, and must not continue without the records. So it waits for the repair of a damaged leaf.
-    /// If that does not come, the process ends.
+    /// The caller cannot handle an error, and must not continue without the records. So it waits for the repair of a damaged
+    /// leaf. If that does not come, the process ends.
     pub fn read(&self, leaves: &[Away]) -> Vec<Page> {
         let fetch = self.fetch.as_deref().expect("a table with away leaves can read them");
         let repaired = |away: Away| {
