@@ -37,6 +37,7 @@ struct View {
     checkpoint: Index,
     /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
     hoped_for: Option<Vec<File>>,
+    has_had_state: bool,
     /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.
     head: LastEntry,
     moved: u64,
@@ -335,8 +336,9 @@ impl Oracles {
         // Partly fetched snapshots may be deleted.
         let snapshots = own.iter().rev().take_while(|(file, _)| file.snapshot().is_some());
         // A node that has dropped its state for a peer's needs only the newest of its own.
-        let newest = view.snapshot;
-        let counts = |file: &File| newest.0 == 0 || file.snapshot() == Some(newest);
+        view.has_had_state |= !replica.is_starting() && !replica.is_stateless();
+        let (newest, is_dropped) = (view.snapshot, view.has_had_state);
+        let counts = |file: &File| !is_dropped || file.snapshot() == Some(newest);
         let files = || {
             snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(counts).collect()
         };
