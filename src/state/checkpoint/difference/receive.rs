@@ -1,7 +1,8 @@
 //! Writes a checkpoint from a peer's difference and this node's newest checkpoint, while the parts arrive.
 //!
-//! It merges the own index from the disk, and writes the new one as a single run. So it needs little memory, whatever the size of
-//! the state. An own leaf that lies across the border of a kept range is read and cut.
+//! The receiver reads this node's index from the disk piece by piece, merges the peer's entries into it, and writes the result as
+//! one run. So the receiver needs little memory for a state of any size. If a leaf of this node crosses the border of a kept
+//! range, the receiver reads that leaf and keeps only the records inside the range.
 
 use std::collections::{BTreeMap, VecDeque};
 
