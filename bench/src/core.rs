@@ -100,6 +100,8 @@ impl Station for Bench {
         Turn { deadline: turn.deadline.min(now.plus(Nanos::from_millis(50))), ..turn }
     }
 
+    fn on_bell(&mut self) {}
+
     fn is_quiet(&mut self) -> bool {
         false
     }

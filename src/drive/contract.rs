@@ -238,6 +238,8 @@ impl Station for Probe {
         Turn { again: false, deadline }
     }
 
+    fn on_bell(&mut self) {}
+
     fn is_quiet(&mut self) -> bool {
         false
     }

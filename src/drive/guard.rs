@@ -326,6 +326,10 @@ impl<S: Station> Station for Guard<S> {
         turn.and(Turn { again: false, deadline: due })
     }
 
+    fn on_bell(&mut self) {
+        self.station.on_bell();
+    }
+
     fn is_quiet(&mut self) -> bool {
         self.station.is_quiet()
     }

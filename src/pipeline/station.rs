@@ -20,8 +20,9 @@ pub trait Station {
     fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P);
     fn on_disk<P: Ports>(&mut self, now: Nanos, event: DiskEvent, ports: &mut P);
 
-    /// Another thread has rung this loop's bell: a lane has a new parcel, or something has changed that no event reports.
-    fn on_bell(&mut self) {}
+    /// Another thread has rung this loop's bell: a lane has a new parcel, or something has changed that no event reports. There
+    /// is no default implementation: a wrapper that forgets to forward this call would leave such work until the next deadline.
+    fn on_bell(&mut self);
 
     /// Does a bounded slice of work: takes parcels from its lanes, and sends what has accumulated. Called after the events of
     /// every round, after a doorbell, and when the deadline of the last `Turn` has come.

@@ -120,6 +120,8 @@ impl Station for Client {
         Turn { again: false, deadline: self.end }
     }
 
+    fn on_bell(&mut self) {}
+
     fn is_quiet(&mut self) -> bool {
         false
     }

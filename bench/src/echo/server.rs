@@ -93,6 +93,8 @@ impl Station for Echo {
         Turn::IDLE
     }
 
+    fn on_bell(&mut self) {}
+
     fn is_quiet(&mut self) -> bool {
         false
     }

@@ -320,6 +320,8 @@ impl Station for Node {
         Turn::IDLE
     }
 
+    fn on_bell(&mut self) {}
+
     fn is_quiet(&mut self) -> bool {
         false
     }
