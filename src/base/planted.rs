@@ -337,6 +337,26 @@ bugs! {
     RandomImportSecret = "random-import-secret",
     /// Start: a node applies nothing until it has contact with a leader.
     ForgetDecided = "forget-decided",
+    /// Move: a linearizable read is answered from the copy while the old system leads.
+    ReadTheCopy = "read-the-copy",
+    /// Move: changes are applied although an earlier one is missing.
+    FollowOverGap = "follow-over-gap",
+    /// Move: leases expire on the copy.
+    ExpireWhileFollowing = "expire-while-following",
+    /// Move: lease timers are not restarted at the switch.
+    LeadOnOldTimers = "lead-on-old-timers",
+    /// Move: the leases are not listed again behind the fence.
+    SkipLastLeases = "skip-last-leases",
+    /// Move: the fence is lifted, and others are not kept out.
+    LiftWithoutSeal = "lift-without-seal",
+    /// Move: leases are not renewed on the old system while this cluster leads.
+    LetLeasesLapse = "let-leases-lapse",
+    /// Move: a compaction frees history that the old system has not received.
+    FreeUnfed = "free-unfed",
+    /// Move: writes are not held while the old system takes over.
+    WriteWhileReturning = "write-while-returning",
+    /// Move: a relayed write is acknowledged before the copy has it.
+    AckBeforeCopy = "ack-before-copy",
 }
 
 #[cfg(feature = "planted")]
@@ -383,6 +403,7 @@ impl Bug {
     /// Whether `scripts/searches` finds this bug. `quorate-sim` finds all others.
     pub fn is_of_searches(self) -> bool {
         (Bug::CleanUpAsServer as usize..=Bug::RandomImportSecret as usize).contains(&(self as usize))
+            || self as usize >= Bug::ReadTheCopy as usize
     }
 
     /// Whether only worlds with ZooKeeper sessions find this bug.

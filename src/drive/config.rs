@@ -18,6 +18,8 @@ use quorate_pipeline::layout::{self, Loop, Pin};
 use quorate_state::ENVELOPE;
 use quorate_tls as tls;
 
+use crate::mover;
+
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -112,6 +114,20 @@ keys! {
         /// runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires. Before
         /// you switch this off, keep the node stopped for --patience-ms [default: no]
         pub lease_reads: bool,
+        /// The system that `quorate move` follows: etcd. Give every node the same --move-* flags, because each talks to it.
+        #[arg(value_name = "SYSTEM")]
+        pub move_from: String,
+        /// The client URLs of all its members.
+        #[arg(value_delimiter = ',', value_name = "URL")]
+        pub move_servers: Vec<String>,
+        /// File with NAME:PASSWORD of one of its users with the role root, if it has authentication on.
+        pub move_user: PathBuf,
+        /// PEM file of the authorities of its certificates.
+        pub move_tls_ca: PathBuf,
+        /// PEM file of a client certificate for it.
+        pub move_tls_cert: PathBuf,
+        /// PEM file of that certificate's private key.
+        pub move_tls_key: PathBuf,
         /// The log level: error, warn, info, debug or trace [default: info]
         pub log: String,
     }
@@ -159,6 +175,8 @@ pub struct Config {
     pub lease_reads: bool,
     /// The process ends once its node has been removed from the cluster.
     pub ends_when_removed: bool,
+    /// `None`: the node is not configured for a move.
+    pub moves: Option<mover::Keys>,
     pub log: tracing::Level,
 }
 
@@ -201,6 +219,18 @@ impl Args {
             )),
             (None, _) => Ok(None),
         }
+    }
+
+    /// Checks the keys of a move.
+    pub fn moves(&self) -> Result<Option<mover::Keys>, BadConfig> {
+        let own = match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
+            (None, None, _) => None,
+            (Some(cert), Some(key), Some(_)) => Some((cert, key)),
+            _ => return Err(bad("move-tls-cert", "give it together with move-tls-key and move-tls-ca")),
+        };
+        let (servers, tls) = (self.move_servers.as_deref().unwrap_or_default(), self.move_tls_ca.clone());
+        let old = quorate_mover::Config::new(self.move_from.as_deref(), servers, tls.is_some())?;
+        Ok(old.map(|old| mover::Keys { old, user: self.move_user.clone(), tls: tls.map(|ca| (ca, own)) }))
     }
 
     /// The rights at an admin door at this address.
@@ -338,6 +368,7 @@ impl Args {
             patience: Nanos::from_millis(patience),
             lease_reads: self.lease_reads.unwrap_or(false),
             ends_when_removed: false,
+            moves: self.moves()?,
             log: log.parse().map_err(|_| {
                 bad("log", format!("no level {log:?}; one of error, warn, info, debug, trace"))
             })?,

@@ -26,6 +26,7 @@ mod late_writes;
 mod link_watch;
 mod media;
 mod memory;
+pub mod mover;
 mod names;
 mod probes;
 mod question;

@@ -11,7 +11,7 @@ use quorate_base::{
     BlockMut, BootCount, Chain, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Origin, Rights,
     Role,
 };
-use quorate_doors::Servers;
+use quorate_doors::{Host, Servers};
 use quorate_journal::parcel::Base;
 use quorate_journal::snapshot::{self, Checked, Trailer};
 use quorate_journal::{self as journal, Expect, OpenError, Opened, Params, superblock};
@@ -32,7 +32,7 @@ use crate::names::Resolver;
 use crate::reload::{self, Reloader};
 use crate::start::StartError;
 use crate::{
-    Dir, Doorbell, Files, Setup, Threads, admin, budget, clock, keep_out, memory, room, sources, start,
+    Dir, Doorbell, Files, Setup, Threads, admin, budget, clock, keep_out, memory, mover, room, sources, start,
 };
 
 /// The configuration's file, and a function that reads from it who may do what at the admin door.
@@ -103,7 +103,15 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     room::watch(&config, params, core.order.volume()).map_err(StartError::Thread)?;
     let replica = core.order.replica();
     let (me, boot) = (replica.me(), replica.boot());
-    let doors = Servers::open(&config.doors, &config.listen, &start::host(edge_count))?;
+    let mover = match &config.moves {
+        Some(keys) => {
+            Some(mover::Prepared::new(keys, edge_count, Doorbell::new().map_err(StartError::Thread)?)?)
+        }
+        None => None,
+    };
+    let host =
+        Host { exchange: mover.as_ref().map(|mover| mover.exchange.clone()), ..start::host(edge_count) };
+    let doors = Servers::open(&config.doors, &config.listen, &host)?;
     let mut pages = vec![sources::of_process()];
     let (mut edge_counters, mut waited, mut rosters) = (Vec::new(), Vec::new(), Vec::new());
     let mut edges = Vec::new();
@@ -182,10 +190,14 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         others,
         desk: RefCell::new(Some(desk)),
         callers: admin::Callers::new(rosters),
+        mover: mover.as_ref().map(|mover| mover.desk.clone()),
         tells: true,
         ends: config.ends_when_removed,
     };
     admin::start(listeners.admin, backend).map_err(StartError::Thread)?;
+    mover
+        .map_or(Ok(()), |mover| mover.start(config.data.clone(), bells_of_edges))
+        .map_err(StartError::Thread)?;
     memory::touch_ahead().map_err(StartError::Thread)?;
     // Loops stop in the order of their start. The loop with the order stage is first: to hand over, it needs the others.
     ready.rotate_left(first);

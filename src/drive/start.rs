@@ -180,7 +180,16 @@ pub fn host(lanes: usize) -> Host {
         |file: &Path| std::fs::read(file).map_err(|why| format!("{} cannot be read: {why}", file.display()));
     // SAFETY: no pointers.
     let stop = || _ = unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
-    Host { lanes, now: clock::now(), wall_ms: clock::wall_ms, random, stop, probe: probes::start, read }
+    Host {
+        lanes,
+        now: clock::now(),
+        wall_ms: clock::wall_ms,
+        random,
+        stop,
+        probe: probes::start,
+        read,
+        exchange: None,
+    }
 }
 
 /// Checks that the kernel grants one ring per loop.

@@ -62,7 +62,13 @@ mod tests {
         let mut reads = Reads::default();
         for (tag, &(after, query)) in (0..).zip(items) {
             reads.queries.extend_from_slice(query.as_bytes());
-            reads.items.push(ReadItem { tag, realm: 1, end: reads.queries.len() as u32, after, user: 0 });
+            reads.items.push(ReadItem {
+                tag,
+                realm: 1,
+                end: reads.queries.len() as u32,
+                after,
+                ..ReadItem::default()
+            });
         }
         reads
     }

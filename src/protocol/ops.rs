@@ -283,6 +283,10 @@ impl Write {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
 
+    pub fn decode(payload: &[u8]) -> Option<Write> {
+        rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()
+    }
+
     /// Validates an archive. Returns `None` if it is invalid.
     pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
         peek::plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())

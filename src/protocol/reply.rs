@@ -3,7 +3,7 @@
 //! ```text
 //! 0 status u16 | 2 flags u16 | 4 length u32: of the body | 8 revision u64: the realm's, when it answered
 //! ```
-//! All numbers are little-endian; the body follows. A refusal has no body.
+//! All numbers are little-endian; the body follows. A refusal has no body, except that `Moved` may repeat the request.
 
 /// Bytes before the body.
 pub const HEAD: usize = 16;
@@ -91,12 +91,20 @@ pub enum Status {
     Corrupt = 46,
     #[error("a downgrade is under way")]
     Downgrading = 47,
+    #[error("this cluster follows etcd and cannot serve the request now; see `quorate move status`")]
+    Moved = 48,
+    #[error("this cluster is loading its keys from etcd; see `quorate move status`")]
+    Loading = 49,
+    #[error(
+        "users and roles cannot be changed here during a move; change them where etcd leads, or finish the move"
+    )]
+    UsersFrozen = 50,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 38] = [
+        const ALL: [Status; 41] = [
             Ok,
             Malformed,
             SessionGone,
@@ -135,6 +143,9 @@ impl Status {
             PermissionNotGranted,
             Corrupt,
             Downgrading,
+            Moved,
+            Loading,
+            UsersFrozen,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }
@@ -205,7 +216,7 @@ mod tests {
     #[test]
     fn every_status_code_round_trips() {
         let known = (0..100).filter_map(Status::from_code).count();
-        assert_eq!(known, 38, "a status is missing in from_code's list");
+        assert_eq!(known, 41, "a status is missing in from_code's list");
         assert_eq!(
             Status::from_code(Status::PermissionNotGranted as u16),
             Some(Status::PermissionNotGranted)

@@ -302,6 +302,11 @@ impl Machine {
         if realm == RealmId::Kv as u8 { self.kv.may_ask(user, query, visited) } else { Ok(()) }
     }
 
+    /// See `Kv::bounces`. Call this after `may_ask`.
+    pub fn bounces(&self, realm: u8, user: u32, is_linear: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
+        realm == RealmId::Kv as u8 && self.kv.bounces(user, is_linear, query, out)
+    }
+
     /// A picture of the keys, if the query requests one.
     pub fn picture(&self, realm: u8, query: &[u8]) -> Option<Arc<Picture>> {
         let wanted = realm == RealmId::Kv as u8 && query.first() == Some(&kv::ops::PICTURE);
@@ -459,11 +464,15 @@ impl Machine {
     pub fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
         let mut count = 0;
         let mut found = Vec::new();
-        self.kv.level = self.core.level();
+        let level = self.core.level();
+        self.kv.level = level;
         for (id, realm) in self.all_mut() {
             realm.due(now, limit - count, &mut found);
             for (kind, payload) in found.drain(..) {
-                Envelope { realm: id as u8, kind, ..Envelope::default() }.write(&payload, out);
+                // Release 0.2.0 would deny this principal, so its members would not compact with the others.
+                let principal =
+                    if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::ITSELF } else { 0 };
+                Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
                 count += 1;
             }
         }

@@ -10,6 +10,7 @@ use super::{catalog, kv, register, tree, v2};
 fn answers(command: &Command<'_>) -> u32 {
     let kind = command.envelope.kind;
     match RealmId::from_byte(command.envelope.realm) {
+        Some(RealmId::Kv) if kind == kv::source::MOVE => u32::from(kv::source::Move::adds(command.payload)),
         Some(RealmId::Kv) => kv::ops::adds(kind, command.payload),
         Some(RealmId::Tree) => u32::from(tree::ops::adds(kind, command.payload)),
         Some(RealmId::Catalog) => catalog::ops::adds(kind, command.payload),

@@ -324,6 +324,7 @@ impl Process {
                 under_way.reads.insert(tag, ticket);
                 let queries = register::query(request.register);
                 let item = ReadItem {
+                    is_linear: true,
                     tag,
                     realm: RealmId::Register as u8,
                     end: queries.len() as u32,

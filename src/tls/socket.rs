@@ -36,6 +36,10 @@ impl Socket {
         matches!(self, Socket::Tls(both) if both.0.wants_write())
     }
 
+    pub fn is_handshaking(&self) -> bool {
+        matches!(self, Socket::Tls(both) if both.0.is_handshaking())
+    }
+
     /// Sends the bytes that are held back.
     pub fn push(&mut self) -> io::Result<()> {
         let Socket::Tls(both) = self else { return Ok(()) };

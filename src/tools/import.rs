@@ -11,7 +11,7 @@ use quorate_state::snapshot::{Slice, View};
 pub enum Import {
     /// A snapshot of Consul.
     Consul(consul::Args),
-    /// A snapshot of etcd, or a copy of its data file.
+    /// A snapshot of etcd, a copy of its data file, or a running cluster.
     Etcd(etcd::Args),
     /// A ZooKeeper server's snapshot and transaction log. The server must be stopped, or the files a copy.
     Zookeeper(zookeeper::Args),

@@ -6,6 +6,7 @@ mod dev;
 mod discovery;
 mod doctor;
 mod etcd;
+mod etcd_client;
 mod export;
 mod format;
 mod http;
@@ -14,6 +15,7 @@ mod inspect;
 mod keys;
 mod manual;
 mod member;
+mod moving;
 mod nodes;
 mod serve;
 mod snapshot;
@@ -60,6 +62,8 @@ enum Command {
     /// Import data of another system.
     #[command(subcommand)]
     Import(import::Import),
+    /// Move a live etcd cluster to this one without a stop, and back.
+    Move(moving::Args),
     /// Export data for another system.
     #[command(subcommand)]
     Export(export::Export),
@@ -136,6 +140,7 @@ pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
         Command::Consul { flags } => consul::run(&flags),
         Command::Format(args) => format::run(args),
         Command::Import(import) => import::run(import),
+        Command::Move(args) => moving::run(args),
         Command::Export(export) => export::run(export),
         Command::Dev(args) => dev::run(args),
         Command::Trace(args) => trace::run(&args),

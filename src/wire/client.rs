@@ -1,11 +1,12 @@
-//! A gRPC client without I/O, for tools, tests and the simulator. Its users consume all input at once, so it grants the server
+//! A gRPC client without I/O, for the mover, tools, tests and the simulator. Its users consume all input at once, so it grants the server
 //! the largest flow-control windows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::hpack::{self, Decoder};
 use super::http2::{
-    PREFACE, WINDOW_FIRST, WINDOW_MAX, frame, put_head, put_settings, put_window_update, setting, take_frame,
+    PREFACE, WINDOW_FIRST, WINDOW_MAX, error, frame, put_head, put_reset, put_settings, put_window_update,
+    setting, take_frame,
 };
 
 #[derive(Debug)]
@@ -21,14 +22,31 @@ pub enum Heard {
 const RESET: u8 = 14;
 
 #[derive(Default)]
+struct Call {
+    /// The incomplete message, and the bytes received since the last window update.
+    input: Vec<u8>,
+    taken: u32,
+    window: i64,
+    /// Framed messages that wait for a window, and whether the stream ends after them.
+    output: VecDeque<u8>,
+    ends: bool,
+}
+
+#[derive(Default)]
 pub struct Grpc {
     inbox: Vec<u8>,
     headers: Decoder,
     next: u32,
-    /// For each stream, its incomplete message and the bytes received since its last window update.
-    calls: BTreeMap<u32, (Vec<u8>, u32)>,
-    /// The connection's send window.
+    calls: BTreeMap<u32, Call>,
+    /// The connection's send window, and that of a new stream.
     window: i64,
+    first_window: i64,
+    /// The streams with queued bytes, in the order in which they are sent.
+    queued: VecDeque<u32>,
+    /// The server's limit on open calls.
+    calls_max: usize,
+    /// Whether calls ask to be ended if the server has no leader.
+    pub needs_leader: bool,
     /// The bytes received since the last window update for the connection.
     taken: u32,
     /// The auth token to send with each call, unless empty.
@@ -45,7 +63,16 @@ const REFILL: u32 = 1 << 30;
 impl Grpc {
     pub fn connect(&mut self) -> Vec<u8> {
         let (token, authority) = (std::mem::take(&mut self.token), std::mem::take(&mut self.authority));
-        *self = Grpc { next: 1, window: WINDOW_FIRST.into(), token, authority, ..Grpc::default() };
+        let window = WINDOW_FIRST.into();
+        *self = Grpc {
+            next: 1,
+            window,
+            first_window: window,
+            calls_max: usize::MAX,
+            token,
+            authority,
+            ..Grpc::default()
+        };
         let mut out = PREFACE.to_vec();
         put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
         put_window_update(&mut out, 0, WINDOW_MAX - WINDOW_FIRST);
@@ -54,6 +81,11 @@ impl Grpc {
 
     pub fn has_room(&self, bytes: usize) -> bool {
         self.window > bytes as i64 + 100
+    }
+
+    /// Whether the server accepts another call on this connection.
+    pub fn may_begin(&self) -> bool {
+        self.calls.len() < self.calls_max && self.next < WINDOW_MAX
     }
 
     /// Starts a call by writing its headers. Returns its stream id.
@@ -69,15 +101,19 @@ impl Grpc {
         if !self.token.is_empty() {
             hpack::put(&mut block, (0, b"token"), &self.token);
         }
+        if self.needs_leader {
+            hpack::put(&mut block, (0, b"hasleader"), b"true");
+        }
         if !self.timeout.is_empty() {
             hpack::put(&mut block, (0, b"grpc-timeout"), self.timeout.as_bytes());
         }
         put_head(out, block.len(), frame::HEADERS, frame::END_HEADERS, stream);
         out.extend_from_slice(&block);
-        self.calls.insert(stream, Default::default());
+        self.calls.insert(stream, Call { window: self.first_window, ..Call::default() });
         stream
     }
 
+    /// Writes a message at once. The caller must respect the windows: see `has_room` and `send`.
     pub fn say(&mut self, out: &mut Vec<u8>, stream: u32, message: &[u8], is_last: bool) {
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let count = framed.len().div_ceil(frame::SIZE_MAX);
@@ -86,6 +122,56 @@ impl Grpc {
             let ends = is_last && at + 1 == count;
             put_head(out, part.len(), frame::DATA, u8::from(ends) * frame::END_STREAM, stream);
             out.extend_from_slice(part);
+        }
+    }
+
+    /// Sends all messages of a call as fast as flow control allows. `hear` writes the rest. `ends` closes the sending side.
+    pub fn send(&mut self, out: &mut Vec<u8>, stream: u32, messages: &[impl AsRef<[u8]>], ends: bool) {
+        let Some(call) = self.calls.get_mut(&stream) else { return };
+        for message in messages.iter().map(AsRef::as_ref) {
+            call.output.push_back(0);
+            call.output.extend((message.len() as u32).to_be_bytes());
+            call.output.extend(message);
+        }
+        call.ends = ends;
+        self.queued.push_back(stream);
+        self.flush(out);
+    }
+
+    fn flush(&mut self, out: &mut Vec<u8>) {
+        self.queued.retain(|stream| {
+            let Some(call) = self.calls.get_mut(stream) else { return false };
+            while !call.output.is_empty() && self.window.min(call.window) > 0 {
+                let size = call.output.len().min(frame::SIZE_MAX).min(self.window.min(call.window) as usize);
+                let ends = call.ends && size == call.output.len();
+                put_head(out, size, frame::DATA, u8::from(ends) * frame::END_STREAM, *stream);
+                out.extend_from_slice(&call.output.make_contiguous()[..size]);
+                call.output.drain(..size);
+                self.window -= size as i64;
+                call.window -= size as i64;
+            }
+            !call.output.is_empty()
+        });
+    }
+
+    /// Cancels a call, unless it has ended.
+    pub fn cancel(&mut self, out: &mut Vec<u8>, stream: u32) {
+        if self.calls.remove(&stream).is_some() {
+            put_reset(out, stream, error::CANCEL);
+        }
+    }
+
+    fn take_settings(&mut self, body: &[u8]) {
+        for &[a, b, value @ ..] in body.as_chunks::<6>().0 {
+            let value = u32::from_be_bytes(value);
+            match u16::from_be_bytes([a, b]) {
+                setting::MAX_CONCURRENT_STREAMS => self.calls_max = value as usize,
+                setting::INITIAL_WINDOW_SIZE => {
+                    let more = i64::from(value) - std::mem::replace(&mut self.first_window, value.into());
+                    self.calls.values_mut().for_each(|call| call.window += more);
+                }
+                _ => {}
+            }
         }
     }
 
@@ -105,10 +191,19 @@ impl Grpc {
             match found.kind {
                 frame::SETTINGS if found.flags & frame::ACK == 0 => {
                     put_head(out, 0, frame::SETTINGS, frame::ACK, 0);
+                    self.take_settings(found.body);
                     heard.push(Heard::Ready);
+                }
+                frame::PING if found.flags & frame::ACK == 0 => {
+                    put_head(out, found.body.len(), frame::PING, frame::ACK, 0);
+                    out.extend_from_slice(found.body);
                 }
                 frame::WINDOW_UPDATE if stream == 0 => {
                     self.window += i64::from(found.word(0).map_err(|why| why.0)?);
+                }
+                frame::WINDOW_UPDATE => {
+                    let more = i64::from(found.word(0).map_err(|why| why.0)?);
+                    self.calls.entry(stream).and_modify(|call| call.window += more);
                 }
                 frame::RST_STREAM if self.calls.remove(&stream).is_some() => {
                     heard.push(Heard::Ended(stream, RESET, "reset".into()));
@@ -134,7 +229,7 @@ impl Grpc {
                 }
                 frame::DATA => {
                     refill(out, 0, &mut self.taken, found.body.len());
-                    let Some((call, taken)) = self.calls.get_mut(&stream) else { continue };
+                    let Some(Call { input: call, taken, .. }) = self.calls.get_mut(&stream) else { continue };
                     refill(out, stream, taken, found.body.len());
                     call.extend_from_slice(found.content().map_err(|why| why.0)?);
                     while let Some((head, body)) = call.split_first_chunk::<5>() {
@@ -148,6 +243,7 @@ impl Grpc {
             }
         }
         self.inbox = rest.to_vec();
+        self.flush(out);
         Ok(heard)
     }
 }

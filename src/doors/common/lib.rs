@@ -18,6 +18,7 @@
 //!   admitted and queued needs no second check.
 
 mod addresses;
+pub mod exchange;
 mod link;
 mod pending;
 pub mod probe;

@@ -56,11 +56,12 @@ pub struct Write {
 }
 
 /// A pending query. Its tag lets the edge find the requesting connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct ReadItem {
     /// Returned with the answer.
     pub tag: u64,
     pub realm: u8,
+    pub is_linear: bool,
     /// The end offset of the query's bytes. They start where the previous query ends.
     pub end: u32,
     /// The sequence number of this lane's write that must be applied first, or 0.
@@ -429,6 +430,7 @@ impl PendingRequests {
         queries.items.push(ReadItem {
             tag,
             realm: realm as u8,
+            is_linear: who.level == Level::Linearizable,
             end: queries.bytes.len() as u32,
             after,
             user,

@@ -12,6 +12,7 @@ use quorate_base::{ClusterId, Nanos, NodeId, Origin, Right};
 use quorate_observe::{Buckets, Published, Text};
 use quorate_realms::Machine;
 
+use super::exchange::Exchange;
 use super::probe::Probe;
 use super::{Door, Standing};
 
@@ -121,6 +122,8 @@ pub struct Host {
     pub probe: fn(Probe),
     /// Reads a file that the configuration names.
     pub read: fn(&Path) -> Result<Vec<u8>, String>,
+    /// The way to the node's mover, if it is configured for a move.
+    pub exchange: Option<Arc<Exchange>>,
 }
 
 /// One view of the node, for all doors.

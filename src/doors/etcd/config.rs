@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, host_of};
+use quorate_door::exchange::Exchange;
 use quorate_realms::kv::ops::Allowance;
 
 use crate::jwt::{Jwt, Options as TokenOptions};
@@ -59,6 +60,8 @@ pub struct Config {
     /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
     /// all.
     pub hosts: Vec<String>,
+    /// The way to the node's mover, if it is configured for a move.
+    pub exchange: Option<Arc<Exchange>>,
 }
 
 impl Config {
@@ -96,6 +99,7 @@ impl Default for Config {
             allowance: None,
             origins: Vec::new(),
             hosts: Vec::new(),
+            exchange: None,
         }
     }
 }

@@ -5,16 +5,18 @@ use std::net::SocketAddr;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
+use quorate_door::exchange::ToMover;
 use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken, Tls};
 use quorate_realms::kv::ops::reply_flag;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use crate::config::LEVEL;
-use crate::realm::{ENTERED, IGNORED, announce};
+use crate::realm::{ENTERED, IGNORED, MOVER, V2_API, announce};
 use crate::services::status;
 use crate::state::lane::Etcd;
 use crate::state::recipe::{Entry, Leftover};
+use crate::state::relays::Caller;
 use crate::state::session::Session;
 
 /// The maximum number of steps that one turn spends on removing the watches of closed connections.
@@ -50,11 +52,18 @@ impl Door for Etcd {
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
-        session.on_outcome(self, cx, token, outcome);
+        let caller = Caller { conn: Some(cx.conn), token };
+        if !matches!(outcome, Outcome::Done { reply, .. } if token & V2_API == 0 && self.relays(caller, reply))
+        {
+            session.on_outcome(self, cx, token, outcome);
+        }
     }
 
     fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
-        session.on_answer(self, cx, token, answer);
+        let caller = Caller { conn: Some(cx.conn), token };
+        if !matches!(answer, Answer::Found(reply) if token & V2_API == 0 && self.relays(caller, reply)) {
+            session.on_answer(self, cx, token, answer);
+        }
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -95,11 +104,13 @@ impl Door for Etcd {
         let has_work = self.watches.has_left()
             || self.waits.has_woken()
             || !self.leftovers.is_empty()
+            || self.relays.has_mail()
             || self.passwords.has_done(self.lane);
         if has_work { Nanos(0) } else { self.renewals.due() }
     }
 
     fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
+        self.serve_mover(crowd);
         if self.renewals.due() <= now {
             crowd.speak(|cx| self.renewals.write(cx));
         }
@@ -129,11 +140,16 @@ impl Door for Etcd {
     }
 
     fn on_own_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
-        match token {
-            ENTERED => self.on_entered(outcome, crowd),
-            IGNORED => {}
-            _ => self.renewals.on_outcome(outcome, crowd),
+        let reply = if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None };
+        if token & MOVER != 0 {
+            self.relays.tell(ToMover::Outcome { id: token as u32, reply: reply.map(<[u8]>::to_vec) });
+        } else if !reply.is_some_and(|reply| self.relays(Caller { conn: None, token }, reply)) {
+            self.on_own_result(token, outcome, crowd);
         }
+    }
+
+    fn on_own_answer(&mut self, token: u64, answer: Answer<'_>, _crowd: &mut impl Crowd<Session>) {
+        self.tell_mover(token as u32, answer);
     }
 
     fn on_changes(
@@ -163,9 +179,23 @@ impl Door for Etcd {
 }
 
 impl Etcd {
-    /// Handles the outcome of the oldest pending write of a lock or election key.
-    pub(crate) fn on_entered(&mut self, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
-        let Some(Entry { conn, stream, user, key }) = self.entries.pop_front() else { return };
+    /// Handles the result of the door's own write, from the realm or from the mover.
+    pub(crate) fn on_own_result(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        crowd: &mut impl Crowd<Session>,
+    ) {
+        if token & ENTERED != 0 {
+            self.on_entered(token as u32, outcome, crowd);
+        } else if token != IGNORED {
+            self.renewals.on_outcome(token, outcome, crowd);
+        }
+    }
+
+    /// Handles the outcome of the write of a lock or election key.
+    fn on_entered(&mut self, number: u32, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
+        let Some(Entry { conn, stream, user, key }) = self.entries.remove(&number) else { return };
         let mut goes_on = false;
         crowd.visit(conn, |session, cx| goes_on = session.on_entered(self, cx, stream, outcome));
         if let Some(created) = created_by(outcome).filter(|_| !goes_on) {

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `server` | settings, and the state that all lanes share |
 //! | `door`, `events` | route the events of a lane and of a session |
+//! | `moving` | passes requests to the mover while etcd leads |
 //! | `gateway` | plain HTTP requests: JSON calls, probes and metrics |
 //! | `lifecycle` | takes a call from its headers to its complete messages |
 //! | `services` | executes requests and builds their responses |
@@ -30,6 +31,7 @@ mod gateway;
 mod jwt;
 mod lifecycle;
 pub mod metrics;
+mod moving;
 mod passwords;
 mod realm;
 mod respond;
@@ -37,6 +39,7 @@ mod server;
 mod services;
 mod state;
 
+pub use codec::grpc::Refusal;
 pub use codec::records::member_id;
 pub use codec::write::command;
 pub use codec::{calls, schema};
@@ -44,5 +47,6 @@ pub use config::{CALLS, CALLS_CLEAR, Config, LEVEL, PAGES, PAGES_CLEAR, VERSION}
 pub use jwt::{Jwt, Options as TokenOptions};
 pub use passwords::{Page, Passwords};
 pub use server::{Args, History, Server};
+pub use services::maintain::hash_slice;
 pub use state::lane::Etcd;
 pub use state::session::Session;

@@ -26,8 +26,11 @@ pub(crate) const LOGIN: u64 = 1 << 35;
 /// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];
 
-/// The token of the door's own writes that create such keys.
+/// Token bit: the door's own write creates the key of a lock or election. The low bits hold the number of its entry.
 pub const ENTERED: u64 = 1 << 36;
+
+/// Token bit: the door's own write or read is the mover's. The low bits hold the mover's number for it.
+pub(crate) const MOVER: u64 = 1 << 37;
 
 /// Token bit: the write or read belongs to the v2 API.
 pub(crate) const V2_API: u64 = 1 << 36;

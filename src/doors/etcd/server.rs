@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_base::keys::{BadConfig, Listen, Size, bad, per_address};
 use quorate_base::{Origin, keys};
-use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Worker};
+use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Seen, Worker};
 use quorate_realms::kv::ops::{Allowance, Keep};
 
 use crate::config::{CALLS, Config};
@@ -132,7 +132,7 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let mut config = config.clone();
+        let mut config = Config { exchange: host.exchange.clone(), ..config.clone() };
         let jwt = config.tokens.as_ref().map(|options| jwt(options, host)).transpose();
         config.jwt = jwt.map_err(|why| bad("etcd-auth-token", why))?.map(Arc::new);
         config
@@ -151,6 +151,12 @@ impl quorate_door::Server for Server {
         let door = Etcd::new(origin.lane(), config, addresses, self.passwords.clone());
         self.counts.lock().expect("the lock is not poisoned").push(door.counts());
         door
+    }
+
+    fn see(&self, seen: &Seen<'_>) {
+        if let Some(exchange) = &self.config.exchange {
+            exchange.see(seen);
+        }
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.

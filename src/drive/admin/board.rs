@@ -40,6 +40,8 @@ files! {
     "/board/clients.js" "clients.js" "text/javascript; charset=utf-8";
     "/board/value.js" "value.js" "text/javascript; charset=utf-8";
     "/board/diff.js" "diff.js" "text/javascript; charset=utf-8";
+    "/board/move.js" "move.js" "text/javascript; charset=utf-8";
+    "/board/steps.js" "steps.js" "text/javascript; charset=utf-8";
 }
 
 /// `path` must not end with a `/`.

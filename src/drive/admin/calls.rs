@@ -36,6 +36,10 @@ pub enum Route {
     Connections(Cost),
     /// A connection, session or lease that an operator ends.
     End(Ending),
+    /// The state of a move, the data that it has noted, and a step of it.
+    Move,
+    MoveData,
+    MoveOrder(quorate_mover::Order),
     /// A file of the dashboard.
     File(String),
 }
@@ -58,7 +62,7 @@ const fn call(
 }
 
 /// Doors have more pages, and name the rights for them.
-pub const CALLS: [Call; 20] = [
+pub const CALLS: [Call; 23] = [
     call("GET /healthz", None, |_, _| Ok(Route::Healthz)),
     call("GET /readyz", None, |_, _| Ok(Route::Readyz)),
     call("GET /metrics", Some(Right::See), |_, _| Ok(Route::Metrics)),
@@ -110,6 +114,11 @@ pub const CALLS: [Call; 20] = [
         Ok(Route::Order(Ask::Members(vec![Step::Remove { id: members::id(id)? }])))
     }),
     call("DELETE /plan", Some(Right::Operate), |_, _| Ok(Route::Order(Ask::Members(Vec::new())))),
+    call("GET /move", Some(Right::See), |_, _| Ok(Route::Move)),
+    call("GET /move/data", Some(Right::ReadAll), |_, _| Ok(Route::MoveData)),
+    call("POST /move/ID", Some(Right::Operate), |name, query| {
+        Ok(Route::MoveOrder(quorate_mover::Order::parse(name, query)?))
+    }),
 ];
 
 impl Call {
@@ -233,6 +242,9 @@ mod tests {
             ("POST /member/x?address=127.0.0.1:1", "400"),
             ("GET /snapshot", "Download"),
             ("GET /log", "Log"),
+            ("GET /move", "Move"),
+            ("POST /move/start?again", "MoveOrder(Start { again: true })"),
+            ("POST /move/compare", "400"),
             ("DELETE /snapshot", "405"),
             ("POST /status", "405"),
             ("GET /cluster", "Cluster"),

@@ -14,6 +14,7 @@ mod findings;
 mod hour;
 mod latencies;
 mod members;
+mod moves;
 mod notify;
 mod orders;
 mod others;
@@ -107,6 +108,8 @@ pub struct Backend {
     pub others: Others,
     pub desk: RefCell<Option<Desk>>,
     pub callers: Callers,
+    /// `None`: the node is not configured for a move.
+    pub mover: Option<Arc<quorate_mover::Desk>>,
     /// Whether to notify the service manager, and log, when this node is ready.
     pub tells: bool,
     /// The process ends once this node has been removed from the cluster.
@@ -214,6 +217,7 @@ mod tests {
             others,
             desk,
             callers: Callers::default(),
+            mover: None,
             tells,
             ends,
         };

@@ -40,7 +40,7 @@ impl Backend {
             || status.is_ok_and(|status| status.config.members().iter().all(is_here))
     }
 
-    async fn leader_elsewhere(&self) -> Option<Member> {
+    pub async fn leader_elsewhere(&self) -> Option<Member> {
         let status = self.questions.cached_status().await.ok()?;
         let leader = status.leader.filter(|leader| *leader != status.node)?;
         status.config.members().iter().find(|member| member.id == leader).cloned()
@@ -72,6 +72,7 @@ impl Backend {
                 Err(_) => Reply::json(202, json!({ "done": false })),
             },
             Ok(Route::End(ending @ Ending::Connection { .. })) => self.end(&ending, "").await,
+            Ok(Route::MoveOrder(order)) => self.own_move_order(order),
             Ok(_) => Reply::error(400, "this request is not an order that can be forwarded"),
             Err(reply) => reply,
         };

@@ -106,6 +106,7 @@ impl Server {
         }
         let said = match page.split(' ').collect::<Vec<_>>()[..] {
             ["node"] => self.backend.itself().await,
+            ["move"] => Ok(self.backend.own_move()),
             ["trace", of] => self.backend.own_traces(of).await,
             ["hour", of, op] => Ok(json!({ "hour": self.backend.trackers.borrow().hour(of, op) })),
             ["connections", by] => match callers::cost(by) {
@@ -343,6 +344,9 @@ impl Server {
             Route::Order(ask) => self.backend.order(ask, &job.what).await,
             Route::Connections(by) => self.backend.connections(by).await,
             Route::End(ending) => self.backend.end(&ending, &job.what).await,
+            Route::Move => self.backend.move_report().await,
+            Route::MoveData => self.backend.move_data(),
+            Route::MoveOrder(order) => self.backend.move_order(order, &job.what).await,
             Route::Log => Reply::text(200, newest_lines()),
             Route::Page(door, name) => self.backend.page(door, &name).await,
             Route::Data(name, query) => self.backend.data(&name, &query).await,

@@ -13,6 +13,8 @@ use super::Apply;
 use crate::checkpoints::{Mending, Pager, Waiter};
 use crate::parcel::{ApplyOut, ReadItem, Reads};
 
+/// After so many batches that had all their leaves, later ones are no longer searched for missing leaves in advance.
+const CALM_BATCHES: u64 = 32;
 /// When a query holds up later ones, the leaves of so many of those are requested with its own.
 const QUERIES_AHEAD: usize = 64;
 /// The most queries that wait aside. Beyond that, a query that waits holds up the others.
@@ -36,6 +38,8 @@ pub(super) struct Paging {
     wants: Wants,
     /// The leaves of all batches up to this one were requested.
     looked_ahead: Index,
+    /// The batch in which a command last lacked a leaf, or was found to lack one.
+    missed: Index,
     /// By the position of their leaf: reads of one key that wait aside, each with its lane. And their number.
     parked: BTreeMap<u64, Vec<(u8, ReadItem, Vec<u8>)>>,
     parked_count: usize,
@@ -102,7 +106,7 @@ impl Apply {
         if !self.paging.is_on {
             return Some(apply(self));
         }
-        let Paging { pager, wants, resumed, .. } = &mut self.paging;
+        let Paging { pager, wants, resumed, missed, .. } = &mut self.paging;
         if pager.is_awaited(Waiter::Command) || !resumed.is_empty() && !self.machine.is_torn() {
             return None;
         }
@@ -111,6 +115,7 @@ impl Apply {
         let is_trusted =
             planted::is(Bug::EvictWanted) && std::mem::replace(&mut self.at.has_waited, !wants.is_empty());
         if !wants.is_empty() && !is_trusted {
+            *missed = self.applied.max(*missed);
             pager.demand(Some(Waiter::Command), wants);
             return None;
         }
@@ -251,14 +256,18 @@ impl Apply {
 
     /// Requests the leaves of another batch, to be read while earlier ones are applied. Returns false if there is none.
     fn look_ahead(&mut self) -> bool {
-        let Paging { pager, wants, looked_ahead, is_on, .. } = &mut self.paging;
+        let Paging { pager, wants, looked_ahead, missed, is_on, .. } = &mut self.paging;
         let skip = looked_ahead.0.saturating_sub(self.applied.0) as usize;
-        let Some(batch) = self.queue.get(skip).filter(|_| *is_on && pager.looks_ahead()) else {
+        let may_miss = *is_on && self.applied.0 <= missed.0 + CALM_BATCHES;
+        let Some(batch) = self.queue.get(skip).filter(|_| may_miss && pager.looks_ahead()) else {
             return false;
         };
         wants.clear();
         let rest = &batch.body()[if skip == 0 { self.at.offset } else { 0 }..];
         Command::all(rest).for_each(|command| _ = self.machine.wants(&command, wants));
+        if !wants.is_empty() {
+            *missed = batch.index();
+        }
         pager.expect(wants);
         *looked_ahead = batch.index();
         true

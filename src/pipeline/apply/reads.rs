@@ -221,6 +221,8 @@ impl Apply {
             if let Err(refused) = permission {
                 self.reads.mark.spend(1, 0);
                 reply::bare(bytes, refused, self.machine.kv().revision());
+            } else if self.machine.bounces(item.realm, item.user, item.is_linear, query, bytes) {
+                self.reads.mark.spend(1, query.len());
             } else if let Some(picture) = self.machine.picture(item.realm, query) {
                 pictures.push((item.tag, picture));
             } else if item.realm == RealmId::Catalog as u8 {

@@ -123,7 +123,13 @@ impl World {
             Query { session: 1, ids: ids.bytes(), code: op::GET_DATA, record: &record }
                 .write(&mut reads.queries);
             let end = reads.queries.len() as u32;
-            reads.items.push(ReadItem { tag: after, realm: RealmId::Tree as u8, end, after, user: 0 });
+            reads.items.push(ReadItem {
+                tag: after,
+                realm: RealmId::Tree as u8,
+                end,
+                after,
+                ..ReadItem::default()
+            });
         }
         self.edge.0.send(reads);
     }
@@ -424,7 +430,7 @@ fn no_write_waits_for_a_long_listing() {
     Query { session: 1, ids: OwnIds::default().bytes(), code: op::GET_CHILDREN, record: &record }
         .write(&mut reads.queries);
     let end = reads.queries.len() as u32;
-    reads.items.push(ReadItem { tag: 5, realm: RealmId::Tree as u8, end, after: 0, user: 0 });
+    reads.items.push(ReadItem { tag: 5, realm: RealmId::Tree as u8, end, after: 0, ..ReadItem::default() });
     world.edge.0.send(reads);
     world.decide(seconds(1), &[create("/x/more")]);
     assert!(all(&mut world) <= 3);

@@ -196,6 +196,7 @@ pub fn read(machine: &Machine, reads: &Reads) -> Answers {
         let query = &reads.queries[start..item.end as usize];
         start = item.end as usize;
         match machine.may_ask(item.realm, item.user, query, &mut 0) {
+            Ok(()) if machine.bounces(item.realm, item.user, item.is_linear, query, &mut answers.bytes) => {}
             Ok(()) if let Some(picture) = machine.picture(item.realm, query) => {
                 answers.pictures.push((item.tag, picture));
             }

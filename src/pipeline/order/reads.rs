@@ -132,7 +132,7 @@ mod tests {
     }
 
     fn ask(waiting: &mut WaitingReads, tag: u64) -> u64 {
-        let item = ReadItem { tag, realm: 1, end: 0, after: 0, user: 0 };
+        let item = ReadItem { tag, realm: 1, end: 0, after: 0, ..ReadItem::default() };
         waiting.push(Reads { lane: 0, items: vec![item], queries: vec![] });
         waiting.gather(Nanos(tag));
         waiting.ticket().0

@@ -14,6 +14,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Kv;
 use super::rights::Rights;
+use super::source::Phase;
 use super::store::META;
 use crate::Effects;
 use crate::reply::{self, Status};
@@ -127,8 +128,20 @@ impl Default for Settings {
     }
 }
 
-/// A user for import or export: name, password hash and roles.
+/// A user for export: name, password hash and roles.
 pub type UserOf<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
+
+/// A user's name, password hash and roles.
+type Account = (Vec<u8>, Vec<u8>, Vec<Vec<u8>>);
+
+/// The users and roles of another system.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Users {
+    pub enabled: bool,
+    pub revision: u64,
+    pub users: Vec<Account>,
+    pub roles: Vec<(Vec<u8>, Vec<Permission>)>,
+}
 
 /// A decoded copy of the auth records in `META`.
 #[derive(Default)]
@@ -203,6 +216,11 @@ impl Act {
         rkyv::from_bytes::<Act, Failure>(payload).ok()
     }
 
+    fn changes_users(&self) -> bool {
+        !self.is_open()
+            && !matches!(self, Act::UserGet { .. } | Act::UserList | Act::RoleGet { .. } | Act::RoleList)
+    }
+
     /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
     fn is_open(&self) -> bool {
         matches!(
@@ -229,20 +247,27 @@ impl Auth {
         self.roles.iter().map(|(name, role)| (&name[..], &role.permissions[..]))
     }
 
-    pub fn add_user(&mut self, name: &[u8], hash: &[u8], roles: Vec<Vec<u8>>) {
+    fn add_user(&mut self, name: &[u8], hash: &[u8], roles: Vec<Vec<u8>>) {
         let id = self.settings.next_user;
         self.settings.next_user += 1;
         self.users.insert(name.to_vec(), User { id, hash: hash.to_vec(), roles });
     }
 
-    pub fn add_role(&mut self, name: &[u8], permissions: Vec<Permission>) {
-        self.roles.insert(name.to_vec(), Role { permissions });
-    }
-
-    /// Sets imported settings. `secret` is the new key that signs tokens.
-    pub fn set(&mut self, enabled: bool, revision: u64, secret: [u8; 32]) {
-        let next_user = self.settings.next_user;
-        self.settings = Settings { enabled, revision: revision.max(1), next_user, secret };
+    /// Replaces all users and roles. Tokens stay valid if their user keeps the password. `secret` signs tokens, unless
+    /// authentication was on already.
+    pub(super) fn replace(&mut self, all: Users, secret: [u8; 32]) {
+        let mut former = std::mem::take(&mut self.users);
+        for (name, hash, roles) in all.users {
+            match former.remove(&name).filter(|user| user.hash == hash) {
+                Some(user) => drop(self.users.insert(name, User { roles, ..user })),
+                None => self.add_user(&name, &hash, roles),
+            }
+        }
+        self.roles = all.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
+        let secret = if self.is_on() { self.settings.secret } else { secret };
+        self.settings =
+            Settings { enabled: all.enabled, revision: all.revision.max(1), secret, ..self.settings };
+        self.derive();
     }
 
     /// Decodes the auth records of a loaded table.
@@ -342,6 +367,9 @@ impl Kv {
     }
 
     fn carry_out(&mut self, act: Act, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+        if self.source.phase != Phase::None && act.changes_users() {
+            return Err(Status::UsersFrozen);
+        }
         let auth = &mut self.auth;
         let turns_on = matches!(act, Act::Enable { .. });
         let scope = act.scope(auth);

@@ -14,6 +14,15 @@ pub struct Past<'a> {
     pub is_deletion: bool,
     /// The resulting version. For a deletion, only the key is meaningful.
     pub record: Record<'a>,
+    /// The version that it replaced, unless that is compacted.
+    pub replaced: Option<Record<'a>>,
+}
+
+impl<'a> Past<'a> {
+    /// A record without a version stands for a deletion.
+    pub fn of(revision: Revision, record: Record<'a>) -> Past<'a> {
+        Past { revision, is_deletion: record.is_deletion(), record, replaced: None }
+    }
 }
 
 /// The position of a walk. The first pass builds an index, which later passes reuse.
@@ -49,6 +58,12 @@ impl Walk {
 }
 
 impl Picture {
+    /// A walk over the changes after `revision`. It may begin below the compaction revision, as far as a move keeps the history.
+    pub fn walk_after(&self, revision: u64) -> Walk {
+        let first = self.store.first_of(revision + 1);
+        Walk { first, stage: Stage::Link(first), ..Walk::default() }
+    }
+
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
     pub fn walk(&self, walk: &mut Walk, visits: &mut usize, each: impl FnMut(&Past<'_>)) -> bool {
         *visits = self.visits(*visits);
@@ -115,7 +130,7 @@ impl Store {
                     walk.stage = Stage::Older(at + 1);
                     *visits -= 1;
                     if let Some(version) = self.at(key, self.compacted) {
-                        each(&Past { revision: *revision, is_deletion: false, record: version.record(key) });
+                        each(&Past::of(*revision, version.record(key)));
                     }
                 }
                 Stage::Later(at, first) => {
@@ -131,9 +146,10 @@ impl Store {
                     *visits -= 1;
                     let revision = (change.revision, (at - first) as u32);
                     let key = change.key;
+                    let replaced = change.before().map(|before| before.record(key));
                     if change.deletion {
                         let record = Record { modified: revision.0, ..Record::of(key) };
-                        each(&Past { revision, is_deletion: true, record });
+                        each(&Past { revision, is_deletion: true, record, replaced });
                         continue;
                     }
                     let made = match walk.next[(at - walk.first) as usize] {
@@ -143,7 +159,7 @@ impl Store {
                         }
                     };
                     if let Some(version) = made {
-                        each(&Past { revision, is_deletion: false, record: version.record(key) });
+                        each(&Past { revision, is_deletion: false, record: version.record(key), replaced });
                     }
                 }
             }

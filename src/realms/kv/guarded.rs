@@ -103,7 +103,7 @@ impl Kv {
                 return Flow::Again;
             }
             Ok(Flow::Done) => {}
-            Err(status) => reply::bare(&mut effects.reply, status, self.store.revision),
+            Err(status) => self.refuse_whole(command, status, effects),
         }
         self.ended = run;
         self.moved();

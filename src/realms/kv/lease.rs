@@ -8,6 +8,7 @@ use quorate_state::Table;
 
 use super::maintenance::alarm;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
+use super::source::Bounced;
 use super::store::{ATTACHED, LEASES};
 use super::{Kv, VISITS};
 use crate::reply::{self, Status};
@@ -55,11 +56,25 @@ impl Kv {
         self.term(lease).map(|term| term.ttl_s)
     }
 
-    /// Executes an `ops::RENEW` command.
+    /// Whether leases expire by this cluster's timers.
+    pub(super) fn ends_leases(&self) -> bool {
+        self.source.decides() || planted::is(Bug::ExpireWhileFollowing)
+    }
+
+    /// Executes an `ops::RENEW` command. A bounced one has 0 or `ops::DENIED` in place of each user.
     pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, reply: &mut Vec<u8>) -> Flow {
+        let status = self.source.admits(0).err().filter(|_| !payload.is_empty()).unwrap_or(Status::Ok);
+        if status == Status::Loading {
+            reply::bare(reply, status, self.store.revision);
+            return Flow::Done;
+        }
         let mut run = self.run.take().unwrap_or_else(|| {
             let mut run = self.begin_run();
             run.open.push((reply::begin(reply), true));
+            if status == Status::Moved {
+                Bounced { kind: ops::RENEW, is_guarded: self.auth.is_on(), user: 0, payload: &[] }
+                    .write(reply);
+            }
             run
         });
         let mut visits = VISITS;
@@ -73,6 +88,12 @@ impl Kv {
             }
             run.op += 1;
             run.leases.clear();
+            if status == Status::Moved {
+                reply.extend(
+                    [lease, if may.is_ok() { 0 } else { ops::DENIED }].map(u64::to_le_bytes).as_flattened(),
+                );
+                continue;
+            }
             if may.is_err() {
                 reply.extend_from_slice(&ops::DENIED.to_le_bytes());
                 continue;
@@ -85,7 +106,7 @@ impl Kv {
             }
         }
         if let Some((start, _)) = run.open.pop() {
-            reply::finish(reply, start, Status::Ok, 0, self.store.revision);
+            reply::finish(reply, start, status, 0, self.store.revision);
         }
         self.ended = run;
         Flow::Done
@@ -105,6 +126,10 @@ impl Kv {
             reply::bare(&mut effects.reply, Status::Malformed, self.store.revision);
             return Flow::Done;
         };
+        if !self.ends_leases() {
+            reply::bare(&mut effects.reply, Status::Moved, self.store.revision); // Taking over restarts its timer.
+            return Flow::Done;
+        }
         if self.maintenance.has(alarm::CORRUPT)
             && let Some(term) = self.term(lease)
         {

@@ -190,16 +190,19 @@ impl Kv {
         self.leader.compaction = 0; // Retry a compaction that an alarm has blocked.
     }
 
-    /// Whether alarms, the quota and the history's budget let an operation through.
+    /// Whether a move, alarms, the quota and the history's budget let an operation through.
     pub(super) fn admits(&mut self, op: &ArchivedOp) -> Result<(), Status> {
+        let cost = cost(op);
+        self.source.admits(cost)?;
         if self.maintenance.has(alarm::CORRUPT) && !only_reads(op) {
             return Err(Status::Corrupt);
         }
-        self.has_room(cost(op))
+        self.has_room(cost)
     }
 
     /// Like `admits`, for a single put.
     pub(super) fn admits_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
+        self.source.admits(cost_of_put(put))?;
         let is_corrupt = self.maintenance.has(alarm::CORRUPT);
         if is_corrupt { Err(Status::Corrupt) } else { self.has_room(cost_of_put(put)) }
     }

@@ -7,6 +7,7 @@
 mod ageing;
 mod auth;
 mod changes;
+mod follow;
 mod guarded;
 mod import;
 mod lease;
@@ -16,6 +17,7 @@ mod picture;
 mod read;
 mod rights;
 mod run;
+pub mod source;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -26,7 +28,7 @@ mod write;
 pub mod ops {
     pub use quorate_protocol::ops::*;
 
-    pub use super::auth::{Act, ITSELF, Permission};
+    pub use super::auth::{Act, ITSELF, Permission, Users};
     pub use super::guarded::Guarded;
     pub use super::maintenance::{Alarm, Allowance, Keep, Maintain, alarm};
 }
@@ -36,6 +38,7 @@ use std::ops::Bound;
 
 use ageing::Ageing;
 pub use changes::{Past, Walk};
+pub use follow::put_change;
 use guarded::Guarded;
 pub use import::Import;
 use maintenance::{Keep, Maintenance, alarm};
@@ -47,6 +50,7 @@ use quorate_state::checkpoint::Note;
 use quorate_state::table::KEYS_AHEAD;
 use quorate_state::{Command, Table, Timers, Trail, Wants};
 pub use read::{part, place};
+use source::{MOVE, Source};
 pub(crate) use store::KEYS;
 use store::{LEASES, META, Store};
 
@@ -94,6 +98,7 @@ pub struct Kv {
     pub(super) level: u16,
     auth: auth::Auth,
     maintenance: Maintenance,
+    source: Source,
     ageing: Ageing,
     leader: Leader,
 }
@@ -140,6 +145,7 @@ impl Kv {
             level: 1,
             auth: auth::Auth::default(),
             maintenance: Maintenance::default(),
+            source: Source::default(),
             ageing: Ageing::new(Keep::default()),
             leader: Leader { compacts: Some(u64::MAX), room: u64::MAX, ..Leader::default() },
         }
@@ -162,6 +168,16 @@ impl Kv {
     /// Whether authentication is enabled.
     pub fn has_users(&self) -> bool {
         self.auth.is_on()
+    }
+
+    /// Counts the changes of users and roles.
+    pub fn auth_revision(&self) -> u64 {
+        self.auth.revision()
+    }
+
+    /// The numbers of keys and of leases.
+    pub fn counts(&self) -> (u64, u64) {
+        (self.store.live, self.store.tables[LEASES].len())
     }
 
     pub fn compacted(&self) -> u64 {
@@ -194,7 +210,19 @@ impl Kv {
     }
 
     fn free(&mut self, deletions: usize, weight: u64) {
-        self.freeing = self.freeing && !self.store.free(deletions, weight);
+        if self.freeing {
+            let below = self.freeable();
+            self.freeing = !self.store.free(deletions, weight, below);
+        }
+    }
+
+    /// Emits a group without its events. Every watch then queries the history, which checks its permissions.
+    fn send_watchers_to_history(&self, effects: &mut Effects) {
+        if self.watched.get() != Detail::Nothing {
+            let start = effects.changes.len();
+            effects.changes.extend_from_slice(&[0; 16]);
+            write::close_group(self.store.revision + 1, start, ops::EVENTS_UNTOLD, &mut effects.changes);
+        }
     }
 
     /// Leader only: sets the disk space available for history. History is dropped first when space is short.
@@ -209,7 +237,7 @@ impl Kv {
             _ => self.ageing.old()?,
         };
         let is_open = self.leader.compaction <= self.store.compacted && !self.maintenance.has(alarm::CORRUPT);
-        (revision > self.store.compacted && is_open).then_some(revision)
+        (revision > self.store.compacted && is_open && self.source.decides()).then_some(revision)
     }
 
     /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
@@ -225,7 +253,7 @@ impl Kv {
 
 impl Realm for Kv {
     fn knows(&self, kind: u8) -> bool {
-        (ops::WRITE..=ops::UPDATE).contains(&kind)
+        (ops::WRITE..=MOVE).contains(&kind)
     }
 
     fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
@@ -237,23 +265,17 @@ impl Realm for Kv {
             (ops::WRITE, _) => return self.write(at, command, effects),
             (ops::UPDATE, _) => return self.update(command, effects),
             (ops::AUTH, _) => {
-                let user = command.envelope.principal;
-                if self.act(user, command.payload, at.ticks, effects) && self.watched.get() != Detail::Nothing
-                {
-                    // An omitted group makes every watch query the history, which checks its permissions.
-                    let start = effects.changes.len();
-                    effects.changes.extend_from_slice(&[0; 16]);
-                    write::close_group(
-                        self.store.revision + 1,
-                        start,
-                        ops::EVENTS_UNTOLD,
-                        &mut effects.changes,
-                    );
+                if self.act(command.envelope.principal, command.payload, at.ticks, effects) {
+                    self.send_watchers_to_history(effects);
                 }
                 return Flow::Done;
             }
             (ops::MAINTAIN, _) => {
                 self.maintain(command.envelope.principal, command.payload, &mut effects.reply);
+                return Flow::Done;
+            }
+            (MOVE, _) => {
+                self.on_move(at, command.payload, effects);
                 return Flow::Done;
             }
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
@@ -374,6 +396,8 @@ impl Realm for Kv {
         self.auth = auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| broken("users and roles"))?;
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
         self.maintenance = maintenance.ok_or_else(|| broken("alarms and allowance"))?;
+        self.source =
+            Source::rebuild(&self.store.tables[META]).ok_or_else(|| broken("the record of a move"))?;
         self.ageing = Ageing::new(self.maintenance.allowance.keep);
         self.store.revision = next()?;
         self.store.compacted = next()?;
@@ -429,7 +453,9 @@ impl Realm for Kv {
         self.ageing.pass(now, self.store.revision);
         let room = limit.saturating_sub(out.len());
         let (mut run_out, level) = (Vec::new(), self.level);
-        self.timers.due(now, room, |lease| run_out.push(lease));
+        if self.ends_leases() {
+            self.timers.due(now, room, |lease| run_out.push(lease));
+        }
         let renewed = |lease| self.term(lease).filter(|_| level > 1).map(|term| term.renewed.0);
         out.extend(run_out.into_iter().map(|lease| {
             let words = [Some(lease), renewed(lease)];
@@ -451,6 +477,7 @@ impl Realm for Kv {
     fn next_due(&self) -> Nanos {
         let frees = self.freeing && self.leader.slices < SLICES;
         let is_due = frees || self.wants_compaction().is_some();
-        if is_due { Nanos(0) } else { self.timers.next_due().min(self.ageing.next()) }
+        let expiry = if self.ends_leases() { self.timers.next_due() } else { Nanos::MAX };
+        if is_due { Nanos(0) } else { expiry.min(self.ageing.next()) }
     }
 }

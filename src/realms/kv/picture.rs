@@ -65,6 +65,18 @@ impl Picture {
         self.store.tables[LEASES].contains(&lease.to_be_bytes())
     }
 
+    /// The TTL that a lease was granted, in seconds.
+    pub fn ttl_s(&self, lease: u64) -> Option<u64> {
+        Some(Term::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)?.ttl_s)
+    }
+
+    /// The lowest lease above `after` to which a key is attached. During a move, that lease may be missing.
+    pub fn next_attached(&self, after: u64) -> Option<u64> {
+        let from = after.checked_add(1)?.to_be_bytes();
+        let (key, _) = self.store.tables[ATTACHED].ascend(Bound::Included(&from[..])).next()?;
+        key.to_vec().first_chunk().map(|lease| u64::from_be_bytes(*lease))
+    }
+
     /// The keys attached to a lease.
     pub fn keys_of(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
         let start = lease.to_be_bytes();

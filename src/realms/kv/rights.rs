@@ -9,6 +9,7 @@ use super::lease::attached;
 use super::ops::{
     self, ArchivedDelete, ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTxn, PutRef, Query, flag,
 };
+use super::source::Phase;
 use super::store::{ATTACHED, LEASES};
 use super::{Kv, VISITS};
 use crate::Flow;
@@ -275,6 +276,9 @@ impl Kv {
 
     /// Checks the permission for a query, and adds the records that the check has read to `visited`.
     pub fn may_ask(&self, user: u32, query: &[u8], visited: &mut usize) -> Result<(), Status> {
+        if self.source.phase == Phase::Loading && user != ITSELF {
+            return Err(Status::Loading);
+        }
         if !self.auth.is_on() || user == ITSELF {
             return Ok(());
         }

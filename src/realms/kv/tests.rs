@@ -1,6 +1,7 @@
 mod away;
 mod large;
 mod maintenance;
+mod moves;
 mod rights;
 
 use std::rc::Rc;

@@ -13,8 +13,9 @@ use super::ops::{
     flag,
 };
 use super::run::Item;
+use super::source::{MOVE, Move};
 use super::store::{ATTACHED, KEYS};
-use super::{Kv, SLICE_DELETES, VISITS, part};
+use super::{Kv, SLICE_DELETES, VISITS, follow, part};
 
 /// The most records that are named for the ranges of one turn: those of a transaction's compares, and those of its steps.
 const RECORDS: usize = 2 * VISITS + TXN_STEPS_MAX;
@@ -153,6 +154,19 @@ impl Kv {
                 .into_iter()
                 .for_each(|lease| wanting.lease(u64::from_le_bytes(*lease), &[], SLICE_DELETES)),
             ops::SLICE => wanting.freed(2 * VISITS),
+            MOVE => {
+                match Move::decode(payload).map(|(_, command)| command) {
+                    Some(Move::Load { changes } | Move::Follow { changes, .. }) => {
+                        follow::changes(&changes)
+                            .iter()
+                            .flatten()
+                            .for_each(|past| wanting.key(past.record.key));
+                    }
+                    Some(Move::Clear) => wanting.range((&[0], &[0]), false, SLICE_DELETES),
+                    _ => {}
+                }
+                return false;
+            }
             _ => return wanting.is_exact,
         }
         wanting.freed(2); // Every write frees a little.

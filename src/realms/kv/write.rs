@@ -49,6 +49,7 @@ impl Kv {
                 },
             };
             match result {
+                Err(status) if write.ops.len() == 1 => self.refuse_whole(command, status, effects),
                 Err(status) => reply::bare(&mut effects.reply, status, self.store.revision),
                 Ok(()) => {
                     if self.carry_on(op, &mut run, &mut visits, effects) == Flow::Again {
@@ -370,7 +371,7 @@ impl Kv {
     }
 
     /// Deletes one key that exists.
-    fn delete_one(&mut self, key: &[u8], keep: bool, run: &mut Run, effects: &mut Effects) {
+    pub(super) fn delete_one(&mut self, key: &[u8], keep: bool, run: &mut Run, effects: &mut Effects) {
         let revision = self.store.revision + 1;
         let Some(before) = self.store.delete(revision, key) else { return };
         self.attach(key, before.lease, 0);
@@ -514,7 +515,7 @@ impl Kv {
 }
 
 /// Where the changes of this revision begin.
-fn begin_group(run: &mut Run, effects: &mut Effects) -> usize {
+pub(super) fn begin_group(run: &mut Run, effects: &mut Effects) -> usize {
     *run.group.get_or_insert_with(|| {
         let start = effects.changes.len();
         effects.changes.extend_from_slice(&[0; 16]);

@@ -221,3 +221,25 @@ fn expiry_is_proposed_for_a_silent_session() {
     assert!(!machine.touch(RealmId::Core as u8, session, Nanos::from_millis(15_001)));
     assert_eq!(machine.next_due(), Nanos::MAX);
 }
+
+/// Regression: the leader proposed its compactions as an anonymous user, whom authentication refused.
+#[test]
+fn the_leader_compacts_although_authentication_is_on() {
+    let mut machine = Machine::new();
+    machine.core.raise_level(FEATURE);
+    apply(&mut machine, envelope(RealmId::Kv, ops::BUDGET), &10_000u64.to_le_bytes()).unwrap();
+    while machine.kv().history_bytes().0 < 8_000 {
+        let _ = write(&mut machine, envelope(RealmId::Kv, ops::WRITE), 1);
+    }
+    let root = || b"root".to_vec();
+    let acts = [
+        ops::Act::UserAdd { name: root(), hash: Vec::new() },
+        ops::Act::UserGrant { name: root(), role: root() },
+        ops::Act::Enable { secret: [1; 32] },
+    ];
+    acts.iter().for_each(|act| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &act.encode())));
+    let mut commands = Vec::new();
+    machine.due(Nanos(1), 10, &mut commands);
+    Command::all(&commands).for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
+    assert!(machine.kv().has_users() && machine.kv().compacted() > 0);
+}

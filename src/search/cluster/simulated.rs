@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_base::ports::{Listener, Net, NetEvent};
@@ -13,13 +14,16 @@ use quorate_base::{
     BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
 };
 use quorate_doors::etcd::{self, Etcd, Passwords};
+use quorate_doors::exchange::Exchange;
 use quorate_doors::{Args, Host, NodeKeys, Seen, Servers, consul, consul_dns, native, zk};
 use quorate_journal::{self as journal, Expect, Params};
+use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{Edge, Limits};
 use quorate_pipeline::lane::{Rx, Tx, lane};
 use quorate_pipeline::node::{AdminEnd, Core, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{Asked, Desk, DirKey, Secrets};
+use quorate_realms::Machine;
 use quorate_sim::atlas::Atlas;
 use quorate_sim::disk::VirtualDisk;
 use quorate_sim::machine::{CLUSTER, VirtualPorts, with_event};
@@ -31,7 +35,7 @@ use super::{Buffers, Cluster, Conn, FOUNDERS, Port, Settings};
 const TURN: Nanos = Nanos(50_000);
 
 /// The wall clock at the start.
-const WALL_MS: u64 = 1_700_000_000_000;
+pub const WALL_MS: u64 = 1_700_000_000_000;
 
 // `Host` takes plain functions, which cannot borrow from the cluster.
 thread_local! {
@@ -54,6 +58,8 @@ struct Process {
     requests: Rx<(ConnId, Asked)>,
     responses: Tx<(ConnId, Vec<u8>)>,
     _admin: AdminEnd,
+    /// The way to the node's mover, and whether the node has woken it.
+    mover: Option<(Arc<Exchange>, Arc<AtomicBool>)>,
 }
 
 struct Node {
@@ -71,6 +77,7 @@ struct Link {
 
 pub struct Simulated {
     settings: Settings,
+    has_movers: bool,
     now: Nanos,
     /// Ordered by time, then by a serial number.
     events: BTreeMap<(Nanos, u64), Event>,
@@ -91,7 +98,7 @@ fn params() -> Params {
     }
 }
 
-fn random() -> u64 {
+pub fn random() -> u64 {
     RANDOM.with_borrow_mut(Rng::next_u64)
 }
 
@@ -116,6 +123,15 @@ fn listener(port: u16) -> Listener {
 
 impl Simulated {
     pub fn new(settings: Settings, seed: u64) -> Result<Simulated, String> {
+        Simulated::found(settings, seed, false)
+    }
+
+    /// A cluster that is configured for a move. The caller drives the movers.
+    pub fn moving(settings: Settings, seed: u64) -> Result<Simulated, String> {
+        Simulated::found(settings, seed, true)
+    }
+
+    fn found(settings: Settings, seed: u64, has_movers: bool) -> Result<Simulated, String> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
@@ -133,7 +149,8 @@ impl Simulated {
         let mut net = VirtualNet::new(rng);
         net.start(caller(0));
         let (events, links, by_id) = Default::default();
-        let mut cluster = Simulated { settings, now: Nanos(1), events, serial: 0, net, nodes, links, by_id };
+        let mut cluster =
+            Simulated { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, by_id };
         (1..=FOUNDERS).try_for_each(|node| cluster.start(node))?;
         Ok(cluster)
     }
@@ -167,7 +184,15 @@ impl Simulated {
         };
         let (places, mut configs) = args.check(&keys)?;
         let stop = || panic!("a client has stopped a node");
-        let host = Host { lanes: 1, now, wall_ms: || WALL_MS, random, stop, probe: drop, read: read_file };
+        let mover = self.has_movers.then(|| {
+            let is_woken = Arc::new(AtomicBool::new(false));
+            let flag = is_woken.clone();
+            (Arc::new(Exchange::new(1, move || flag.store(true, Ordering::Relaxed))), is_woken)
+        });
+        let exchange = mover.as_ref().map(|(exchange, _)| exchange.clone());
+        configs.etcd.exchange.clone_from(&exchange);
+        let host =
+            Host { lanes: 1, now, wall_ms: || WALL_MS, random, stop, probe: drop, read: read_file, exchange };
         let servers = Servers::open(&configs, &places, &host)?;
         // A server hashes passwords in a thread. Here `turn` does it, at the lowest cost.
         let passwords = Arc::new(Passwords::new(4, 1));
@@ -175,7 +200,7 @@ impl Simulated {
         configs.etcd.has_v2 = true;
         doors.etcd = Some(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
         let edge = Edge::new(origin, Default::default(), Limits::default(), doors, edges.remove(0));
-        Ok(Process { core, edge, servers, passwords, requests, responses, _admin })
+        Ok(Process { core, edge, servers, passwords, requests, responses, _admin, mover })
     }
 
     /// Runs `work` in a node's process, if it has one, and schedules a turn.
@@ -286,6 +311,57 @@ impl Simulated {
         for (due, event) in net.chain(disks) {
             self.serial += 1;
             self.events.insert((due, self.serial), event);
+        }
+    }
+}
+
+/// What the simulation of a move needs beyond a client's view.
+impl Simulated {
+    fn process(&self, id: u8) -> Option<&Process> {
+        self.nodes[usize::from(id) - 1].process.as_ref()
+    }
+
+    fn applies(&self) -> impl Iterator<Item = &Apply> {
+        (1..=FOUNDERS).filter_map(|id| Some(&self.process(id)?.core.apply))
+    }
+
+    /// The states of the running nodes.
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.applies().map(Apply::machine)
+    }
+
+    /// The state of the node that has applied most.
+    pub fn newest(&self) -> &Machine {
+        let progress = |apply: &&Apply| (apply.applied(), apply.machine().kv().revision());
+        self.applies().max_by_key(progress).expect("a node runs").machine()
+    }
+
+    pub fn leader(&self) -> Option<u8> {
+        self.applies().map(Apply::standing).max_by_key(|standing| standing.epoch)?.leader.map(|id| id.0)
+    }
+
+    /// Cuts or restores a node's links to its peers.
+    pub fn isolate(&mut self, id: u8, is_cut: bool) {
+        for other in (1..=FOUNDERS).filter(|other| *other != id) {
+            self.net.set_cut(NodeId(id), NodeId(other), is_cut);
+            self.net.set_cut(NodeId(other), NodeId(id), is_cut);
+        }
+    }
+
+    pub fn exchange(&self, id: u8) -> Option<Arc<Exchange>> {
+        Some(self.process(id)?.mover.as_ref()?.0.clone())
+    }
+
+    /// Whether the node has woken its mover since the last call.
+    pub fn take_wake(&self, id: u8) -> bool {
+        let mover = self.process(id).and_then(|process| process.mover.as_ref());
+        mover.is_some_and(|(_, is_woken)| is_woken.swap(false, Ordering::Relaxed))
+    }
+
+    /// Schedules a turn of the node if its mover has sent it something.
+    pub fn deliver_mail(&mut self, id: u8) {
+        if self.exchange(id).is_some_and(|exchange| exchange.has_mail(0)) {
+            self.run(id, |process, _| process.core.last_turns = Default::default());
         }
     }
 }

@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 
 pub use coverage::Coverage;
 use protocols::Protocol;
-use quorate_base::planted::{self, Bug};
+use quorate_base::planted::Bug;
 pub use search::Search;
 pub use secrets::Scanner;
 
 use crate::cluster::processes::Processes;
 use crate::cluster::simulated::Simulated;
+use crate::{on_new_thread, parse_bug};
 
 /// The members that remain after the setup.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
@@ -49,13 +50,6 @@ pub struct Args {
     /// Plant this bug in the server. Needs a build with the feature `planted`.
     #[arg(long, value_parser = parse_bug)]
     bug: Option<Bug>,
-}
-
-fn parse_bug(name: &str) -> Result<Bug, &'static str> {
-    match planted::ENABLED {
-        true => Bug::from_name(name).ok_or("no such bug; src/base/planted.rs lists them"),
-        false => Err("this build has no planted bugs; build with --features planted"),
-    }
 }
 
 /// Whether a search that should last `seconds` may stop.
@@ -92,17 +86,6 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> 
         }
     }
     Ok(())
-}
-
-/// A thread caches compiled patterns, and a cache hit leaves a node more time in its turn. So a seed gives the same run only on a
-/// new thread.
-fn on_new_thread<R: Send>(bug: Option<Bug>, run: impl FnOnce() -> R + Send) -> R {
-    let planted = || {
-        planted::choose(bug);
-        run()
-    };
-    std::thread::scope(|scope| scope.spawn(planted).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Members restart only with even seeds, because an election postpones all expiries.

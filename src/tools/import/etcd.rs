@@ -1,5 +1,6 @@
 //! `quorate import etcd FILE`: makes a file of `etcdctl snapshot save`, or a copy of a server's data file, the initial state of a
-//! new cluster: every version since the last compaction, leases, users and roles.
+//! new cluster: every version since the last compaction, leases, users and roles. `--from` takes the snapshot from a running
+//! cluster instead.
 //!
 //! Give every founding member the same file, so that all start from the same state. Members that join later get it from the
 //! others.
@@ -11,21 +12,28 @@ use std::path::{Path, PathBuf};
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{ClusterId, Index};
-use quorate_bolt::records::{self, Change, Lease, Meta};
+use quorate_bolt::records::{self, Change};
 use quorate_bolt::{Database, Error, Source};
 use quorate_drive as drive;
 use quorate_drive::config;
+use quorate_drive::mover::{self, Temporary};
+use quorate_mover::{Spool, snapshot};
 use quorate_realms::Machine;
-use quorate_realms::kv::ops::Permission;
-use quorate_realms::kv::{Import, Kv, Past};
+use quorate_realms::kv::{Import, Kv};
 use ring::hmac;
 
+use crate::tools::etcd_client::Caller;
 use crate::tools::import::Chunks;
 
 #[derive(clap::Args)]
 pub struct Args {
     /// A snapshot, or `member/snap/db` of a stopped server.
-    file: PathBuf,
+    #[arg(required_unless_present = "from")]
+    file: Option<PathBuf>,
+    /// Instead of a file, take a snapshot from the first of these members that answers. --move-user and --move-tls-* give the
+    /// credentials. Writes after the snapshot are not imported: `quorate move` follows them.
+    #[arg(long, value_delimiter = ',', value_name = "URL", conflicts_with = "file")]
+    from: Vec<String>,
     /// Raise the revision by N, so that it is above all that clients have seen since the snapshot was taken, and end their
     /// watches: then they read again.
     #[arg(long, default_value_t = 0, value_name = "N")]
@@ -59,11 +67,15 @@ impl Source for Data {
 #[derive(Debug, Default)]
 struct Found {
     changes: u64,
-    leases: u64,
-    users: u64,
+    leases: usize,
+    users: usize,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(mut args: Args) -> Result<(), String> {
+    if !args.from.is_empty() {
+        (args.keys.move_from, args.keys.move_servers) = (Some("etcd".into()), Some(args.from.clone()));
+    }
+    let given = args.keys.clone();
     let mut config = match &args.flags[..] {
         [] => crate::tools::serve::checked(args.config.as_deref(), args.keys, config::Args::default())?,
         flags => crate::tools::etcd::configuration(flags)?,
@@ -72,7 +84,25 @@ pub fn run(args: Args) -> Result<(), String> {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
     let cluster = *config.cluster.get_or_insert_with(drive::draw_cluster);
-    let (kv, found) = read(&args.file, args.bump_revision, cluster)?;
+    let (kv, found) = match &args.file {
+        Some(file) => read(file, args.bump_revision, cluster)?,
+        None if config.members.len() > 1 => {
+            return Err("founding members must start from the same snapshot: import on one node alone and add the others with \
+                        `quorate member add`, or start an empty cluster and run `quorate move start`"
+                .into());
+        }
+        None => {
+            // With etcd's flags, the configuration lacks the flags of this command.
+            let keys = if args.flags.is_empty() {
+                config.moves.take()
+            } else {
+                given.moves().map_err(|e| e.to_string())?
+            };
+            let mut database = fetch(&keys.ok_or("--from names no server")?, &config.data)?;
+            take_in(&mut database, args.bump_revision, cluster)
+                .map_err(|why| format!("the snapshot: {why}"))?
+        }
+    };
     let revision = kv.revision();
     let view = Machine::with_kv(kv).freeze(Index(1));
     let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
@@ -85,6 +115,32 @@ pub fn run(args: Args) -> Result<(), String> {
         config.data.display()
     );
     Ok(())
+}
+
+/// Stores the snapshot of the first server that answers in a temporary file, on the file system of the directory `data`.
+fn fetch(keys: &mover::Keys, data: &Path) -> Result<Database<Temporary>, String> {
+    let data = std::path::absolute(data).map_err(|why| format!("{}: {why}", data.display()))?;
+    let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data);
+    let at = |why: io::Error| format!("a temporary file in {}: {why}", dir.display());
+    let user = keys.user.as_deref().map(mover::read_user).transpose()?;
+    let mut failures = Vec::new();
+    for server in &keys.old.servers {
+        let tls = keys.tls.as_ref().filter(|_| server.is_tls);
+        let tls = tls
+            .map(|(ca, own)| (ca.as_path(), own.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))));
+        let mut file = Temporary::new(dir).map_err(at)?;
+        let fetched = Caller::connect(
+            &server.address,
+            tls,
+            user.as_ref().map(|(name, password)| (&name[..], &password[..])),
+        )
+        .and_then(|mut caller| caller.snapshot(|bytes| file.append(bytes).map_err(at)));
+        match fetched {
+            Ok(_) => return Database::open(file).map_err(|why| format!("{}: {why}", server.url())),
+            Err(why) => failures.push(why),
+        }
+    }
+    Err(failures.join("\n"))
 }
 
 /// `cluster` is the new cluster, whose founding member imports the file.
@@ -118,73 +174,30 @@ impl Secret {
     }
 }
 
-fn take_in(database: &mut Database<Data>, bump: u64, cluster: ClusterId) -> Result<(Kv, Found), Error> {
-    let mut secret = Secret::new(cluster);
-    let (mut import, mut found, mut last) = (Import::default(), Found::default(), 1);
-    // Leases come first, since keys refer to them.
-    if let Some(mut leases) = database.bucket(records::LEASE)? {
-        while let Some(lease) = leases.record(Lease::decode)? {
-            import.lease(lease.id, lease.ttl);
-            found.leases += 1;
-        }
-    }
+fn take_in<S: Source>(
+    database: &mut Database<S>,
+    bump: u64,
+    cluster: ClusterId,
+) -> Result<(Kv, Found), Error> {
+    let (mut secret, mut import, mut last) = (Secret::new(cluster), Import::default(), 1);
+    let (leases, users) = (snapshot::leases(database)?, snapshot::users(database)?);
+    let mut found = Found { changes: 0, leases: leases.len(), users: users.users.len() };
+    leases.into_iter().for_each(|(id, ttl_s)| import.lease(id, ttl_s));
     if let Some(mut changes) = database.bucket(records::KEY)? {
         while let Some(change) = changes.record(Change::decode)? {
             last = last.max(change.revision.main);
             if !change.key.is_empty() {
                 secret.take(change.key, change.value);
-                import.change(&past(&change));
+                import.change(&snapshot::past(&change));
                 found.changes += 1;
             }
         }
     }
-    let mut meta = Meta::default();
-    if let Some(mut entries) = database.bucket(records::META)? {
-        while entries.record(|key, value| meta.take(key, value))?.is_some() {}
-    }
-    let mut auth = records::Auth::default();
-    if let Some(mut entries) = database.bucket(records::AUTH)? {
-        while entries.record(|key, value| auth.take(key, value))?.is_some() {}
-    }
-    if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
-        while let Some(role) = roles.record(records::Role::decode)? {
-            let permissions = role.permissions.iter().map(|given| Permission {
-                key: given.key.to_vec(),
-                end: given.range_end.to_vec(),
-                kind: given.kind.min(2) as u8,
-            });
-            import.auth().add_role(role.name, permissions.collect());
-        }
-    }
-    if let Some(mut users) = database.bucket(records::AUTH_USERS)? {
-        while let Some(user) = users.record(records::User::decode)? {
-            let roles = user.roles.iter().map(|role| role.to_vec()).collect();
-            secret.take(user.name, user.password);
-            import.auth().add_user(user.name, user.password, roles);
-            found.users += 1;
-        }
-    }
+    users.users.iter().for_each(|(name, hash, _)| secret.take(name, hash));
     if planted::is(Bug::RandomImportSecret) {
         secret.take(b"", &drive::random().to_le_bytes());
     }
-    import.auth().set(auth.enabled, auth.revision, secret.finish());
-    let (last, mut compacted) = (last + bump, meta.compacted().unwrap_or(0));
-    if bump > 0 {
-        compacted = last;
-    }
-    Ok((import.finish(last, compacted), found))
-}
-
-fn past<'a>(change: &Change<'a>) -> Past<'a> {
-    let record = quorate_realms::kv::ops::Record {
-        key: change.key,
-        value: change.value,
-        modified: change.revision.main,
-        create: change.create_revision,
-        version: change.version,
-        lease: change.lease,
-        flags: 0,
-    };
-    let revision = (change.revision.main, change.revision.sub as u32);
-    Past { revision, is_deletion: change.is_deletion, record }
+    import.users(users, secret.finish());
+    let compacted = if bump > 0 { last + bump } else { snapshot::compacted(database)? };
+    Ok((import.finish(last + bump, compacted), found))
 }

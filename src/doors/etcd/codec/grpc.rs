@@ -144,6 +144,9 @@ impl From<Status> for Refusal {
             Status::NoRootRole => NO_ROOT_ROLE,
             Status::Corrupt => CORRUPT,
             Status::Downgrading => DOWNGRADING,
+            Status::Moved => NO_LEADER,
+            Status::Loading => refusal(code::UNAVAILABLE, status.to_string()),
+            Status::UsersFrozen => refusal(code::FAILED_PRECONDITION, status.to_string()),
             other => refusal(code::INTERNAL, other.to_string()),
         }
     }

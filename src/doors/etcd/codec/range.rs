@@ -33,6 +33,8 @@ pub struct RangeOptions {
     order: i64,
     target: i64,
     pub serializable: bool,
+    /// Not a field of the request: the response is compared with etcd's during a move.
+    pub is_sampled: bool,
     keys_only: bool,
     count_only: bool,
     min_mod: i64,

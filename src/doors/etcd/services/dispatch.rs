@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
+use quorate_door::exchange::ToMover;
 use quorate_door::{Cx, Level, Write};
 use quorate_realms::core;
 use quorate_realms::kv::ops::{self, Found, Op, PutRef, Query, Record, reply_flag};
@@ -48,18 +49,18 @@ impl Session {
             Method::Put => {
                 let PutRef { key, value, lease, flags } = write::parse_put(message)?;
                 fits(message)?;
-                cx.write(&kv_write(cx.user), token, |out| ops::write_put(out, key, value, lease, flags));
+                let write = kv_write(cx.user);
+                door.relays.write(cx, &write, token, |out| ops::write_put(out, key, value, lease, flags));
             }
             Method::Range => {
-                let (key, end, options) = range::parse(message)?;
+                let (key, end, mut options) = range::parse(message)?;
+                options.is_sampled = door.relays.samples();
                 let is_local = options.serializable || planted::is(Bug::LocalRange);
                 let level = if is_local { Level::Local } else { Level::Linearizable };
                 let bounds = options.bounds();
                 cx.read(RealmId::Kv, level, token, |out| ops::write_range(out, key, end, &bounds));
-                if end.is_empty() {
-                    phase = Phase::Get(options);
-                } else {
-                    phase = Phase::Range(options);
+                phase = if end.is_empty() { Phase::Get(options) } else { Phase::Range(options) };
+                if !end.is_empty() || options.is_sampled {
                     self.keep(stream, message);
                 }
             }
@@ -76,13 +77,14 @@ impl Session {
             Method::Txn if let Some(guarded) = write::parse_guarded(message) => {
                 fits(message)?;
                 let update = Write { kind: ops::UPDATE, feature: kv::LEVEL, ..kv_write(cx.user) };
-                cx.write(&update, token, |out| guarded.write(out));
+                door.relays.write(cx, &update, token, |out| guarded.write(out));
                 phase = Phase::Guarded;
             }
             Method::Txn => {
                 let payload = write::encode(Op::Txn(write::parse_txn(message)?))?;
                 fits(message)?;
-                cx.write(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
+                let write = kv_write(cx.user);
+                door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
                 self.keep(stream, message);
             }
             Method::Compact => {
@@ -219,7 +221,7 @@ impl Session {
         let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
         let method = call.method;
         match std::mem::replace(&mut call.phase, Phase::Pending) {
-            Phase::Get(options) | Phase::Range(options) => self.on_range(cx, stream, options, bytes),
+            Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Recipe(recipe) => {
                 cx.user = call.user;
                 match ok_reply(bytes) {
@@ -260,6 +262,7 @@ impl Session {
     /// Responds to a range request. If the reply is partial, reads the range from a picture instead.
     fn on_range(
         &mut self,
+        door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         options: RangeOptions,
@@ -277,10 +280,15 @@ impl Session {
         }
         let found = Found::open(reply.body).ok_or(malformed())?;
         let header = Header::of(cx.standing());
+        let sampled = options.is_sampled.then(|| std::mem::take(&mut call.message));
         self.respond(cx, stream, |out| {
+            let start = out.len();
             out.reserve(found.bytes.len());
             header.put(out, reply.revision);
             options.put(out, found.bytes, found.count);
+            if let Some(request) = sampled {
+                door.relays.tell(ToMover::Sample { request, response: out[start..].to_vec() });
+            }
         });
         Ok(())
     }

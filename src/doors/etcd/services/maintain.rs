@@ -1,10 +1,10 @@
 //! Hashes and snapshots of all keys. They are computed from a picture, in slices, at the client's pace.
 
-use quorate_bolt::Writer;
 use quorate_bolt::records::{self, Change, Pair, Revision};
+use quorate_bolt::{HashKv, Writer};
 use quorate_door::Cx;
 use quorate_door::watch::UNREAD_MAX;
-use quorate_realms::kv::Past;
+use quorate_realms::kv::{Past, Picture, Walk};
 use quorate_wire::protobuf::{put_bytes, put_number};
 
 use crate::codec::calls::Method;
@@ -39,14 +39,19 @@ fn change_of<'a>(past: &Past<'a>) -> Change<'a> {
     }
 }
 
+/// Adds one slice of the history to a hash at `revision`. Returns true when the hash is complete.
+pub fn hash_slice(picture: &Picture, walk: &mut Walk, hash: &mut HashKv, revision: u64) -> bool {
+    let add = |past: &Past<'_>| hash.add(&change_of(past), || picture.is_newest(past, revision));
+    picture.walk(walk, &mut picture.visits(CHANGES_PER_TURN), add)
+}
+
 impl Session {
     /// Runs one slice of a hash or snapshot. Returns true when the call has ended.
     pub(crate) fn step_history(&mut self, cx: &mut Cx<'_>, stream: u32, work: &mut HistoryScan) -> bool {
         let HistoryScan { picture, walk, pass } = work;
         match std::mem::replace(pass, HistoryPass::Nothing) {
             HistoryPass::Hash(mut hash, revision) => {
-                let add = |past: &Past<'_>| hash.add(&change_of(past), || picture.is_newest(past, revision));
-                if !picture.walk(walk, &mut picture.visits(CHANGES_PER_TURN), add) {
+                if !hash_slice(picture, walk, &mut hash, revision) {
                     *pass = HistoryPass::Hash(hash, revision);
                     return false;
                 }

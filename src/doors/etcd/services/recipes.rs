@@ -253,8 +253,10 @@ impl Etcd {
     /// Proposes `op`, which creates the key of a call, on behalf of the caller.
     pub(crate) fn enter(&mut self, cx: &mut Cx<'_>, stream: u32, key: &[u8], op: Op) -> Result<(), Refusal> {
         let payload = write::encode(op)?;
-        cx.write_for_door::<Session>(&kv_write(cx.user), ENTERED, |out| out.extend_from_slice(&payload));
-        self.entries.push_back(Entry { conn: cx.conn, stream, user: cx.user, key: key.to_vec() });
+        self.entered = self.entered.wrapping_add(1);
+        let token = ENTERED | u64::from(self.entered);
+        cx.write_for_door::<Session>(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
+        self.entries.insert(self.entered, Entry { conn: cx.conn, stream, user: cx.user, key: key.to_vec() });
         Ok(())
     }
 }

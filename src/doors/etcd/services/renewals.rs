@@ -11,8 +11,8 @@ use crate::state::renewals::{Renewal, Renewals};
 use crate::state::session::Session;
 
 impl Renewals {
-    pub fn on_outcome(&mut self, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
-        let all = self.pending.pop_front().unwrap_or_default();
+    pub fn on_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
+        let all = self.pending.remove(&token).unwrap_or_default();
         let reply = match outcome {
             Outcome::Done { mut reply, .. } => {
                 Reply::take(&mut reply).filter(|reply| reply.status == Status::Ok)

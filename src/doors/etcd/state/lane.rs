@@ -1,6 +1,6 @@
 //! The state that the sessions of one edge lane share.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{ConnId, Epoch};
@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::metrics::Counts;
 use crate::passwords::{Job, Passwords};
 use crate::state::recipe::{Entry, Leftover};
+use crate::state::relays::Relays;
 use crate::state::renewals::Renewals;
 use crate::state::users::TokenCache;
 use crate::state::waits::Waits;
@@ -27,8 +28,10 @@ pub struct Etcd {
     /// Calls that wait for the password thread, by task number.
     pub(crate) hashing: BTreeMap<u64, (ConnId, u32)>,
     hashed: u64,
-    /// Pending writes of lock and election keys, oldest first.
-    pub(crate) entries: VecDeque<Entry>,
+    /// Pending writes of lock and election keys, by number, and the last number.
+    pub(crate) entries: BTreeMap<u32, Entry>,
+    pub(crate) entered: u32,
+    pub(crate) relays: Relays,
     /// Lock and election keys to delete because their connections have closed.
     pub(crate) leftovers: Vec<Leftover>,
     pub(crate) lane: u8,
@@ -46,7 +49,9 @@ impl Etcd {
             tokens: TokenCache::default(),
             hashing: BTreeMap::new(),
             hashed: 0,
-            entries: VecDeque::new(),
+            entries: BTreeMap::new(),
+            entered: 0,
+            relays: Relays::new(lane, config.exchange.clone()),
             leftovers: Vec::new(),
             config,
             addresses,

@@ -5,6 +5,7 @@ pub mod history_scan;
 pub mod lane;
 pub mod range_scan;
 pub mod recipe;
+pub mod relays;
 pub mod renewals;
 pub mod session;
 pub mod users;

@@ -9,7 +9,8 @@ use quorate_door::{Cx, Level};
 use quorate_realms::kv::ops::{self, Bounds, Compare, Delete, Must, Node, Op, Put, Step, Target, Txn, flag};
 use quorate_state::RealmId;
 
-use crate::realm::{IGNORED, propose};
+use crate::realm::{IGNORED, kv_write, propose};
+use crate::state::session::Session;
 
 /// The state of a lock or election call.
 #[derive(Debug, Default)]
@@ -95,9 +96,10 @@ pub struct Leftover {
 
 impl Leftover {
     pub fn remove(self, cx: &mut Cx<'_>) {
-        cx.user = self.user;
         let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
-        let _ = propose(cx, IGNORED, guarded(&self.key, self.created, vec![delete], Vec::new()));
+        let payload = guarded(&self.key, self.created, vec![delete], Vec::new()).encode();
+        // The door receives the outcome: a bounced write must be passed on even if the connection has closed.
+        cx.write_for_door::<Session>(&kv_write(self.user), IGNORED, |out| out.extend_from_slice(&payload));
     }
 
     /// Only the planted bug `CleanUpAsServer` calls this.

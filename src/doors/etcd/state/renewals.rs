@@ -3,7 +3,7 @@
 //! Every later leader therefore knows each acknowledged renewal, and a deposed leader cannot acknowledge one. The lane collects
 //! renewals for a short interval and proposes them together. On an idle lane, a renewal is proposed at once.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use quorate_base::{ConnId, Nanos};
 use quorate_door::Cx;
@@ -27,8 +27,9 @@ pub struct Renewal {
 #[derive(Debug, Default)]
 pub struct Renewals {
     pub next: Vec<Renewal>,
-    /// The batches of the pending commands, oldest first.
-    pub pending: VecDeque<Vec<Renewal>>,
+    /// The batches of the pending commands, by token, and the last token.
+    pub pending: BTreeMap<u64, Vec<Renewal>>,
+    token: u32,
     /// The earliest time for the next command.
     rest: Nanos,
 }
@@ -39,6 +40,11 @@ impl Renewals {
         self.next.push(Renewal { lease, user, conn, stream });
     }
 
+    /// Adds the renewals of a command that was not executed to the next batch.
+    pub fn repeat(&mut self, token: u64) {
+        self.next.extend(self.pending.remove(&token).unwrap_or_default());
+    }
+
     /// When the next command is due.
     pub fn due(&self) -> Nanos {
         if self.next.is_empty() { Nanos::MAX } else { self.rest }
@@ -46,13 +52,14 @@ impl Renewals {
 
     pub fn write(&mut self, cx: &mut Cx<'_>) {
         for all in std::mem::take(&mut self.next).chunks(BATCH_MAX) {
-            cx.write(&kv_command(ops::RENEW), 0, |out| {
+            self.token = self.token.wrapping_add(1);
+            cx.write(&kv_command(ops::RENEW), self.token.into(), |out| {
                 for Renewal { lease, user, .. } in all {
                     out.extend_from_slice(&lease.to_le_bytes());
                     out.extend_from_slice(&u64::from(*user).to_le_bytes());
                 }
             });
-            self.pending.push_back(all.to_vec());
+            self.pending.insert(self.token.into(), all.to_vec());
         }
         self.rest = cx.now.plus(PAUSE);
     }

@@ -16,31 +16,38 @@ export async function order(method, path) {
   }
 }
 
-/// `words` explain the change and its consequences. `act` makes it, and returns the result as text.
+/// `words` explain the change and its consequences. `act` makes it, and returns the result as text. The user must
+/// first tick all checkboxes among the words. Without `act`, the dialog only shows the words.
 export function propose(title, words, agree, act) {
   const told = el("p", { role: "status" });
   const go = el("button", { class: "go" }, agree);
-  const back = el("button", { autofocus: true }, "Cancel");
+  const back = el("button", { autofocus: true }, act ? "Cancel" : "Close");
   const box = el("dialog", { "aria-labelledby": "proposed" },
     el("h2", { id: "proposed" }, title), words.filter(Boolean).map((text) => el("p", {}, text)), told,
-    el("p", { class: "choice" }, back, go));
+    el("p", { class: "choice" }, back, act && go));
+  let isRunning = false;
+  const allow = () => (go.disabled = isRunning || box.querySelector("[type=checkbox]:not(:checked)") !== null);
   const say = (text, kind) => {
     told.textContent = text;
     told.className = kind;
   };
   go.onclick = async () => {
-    go.disabled = true;
+    isRunning = true;
+    allow();
     say("In progress.", "quiet");
     try {
       say(await act(), "well");
       go.remove();
       back.textContent = "Close";
     } catch (why) {
-      say(`Not done: ${why.message}.`, "bad");
-      go.disabled = false;
+      say(`${why.isUnknown ? "Unknown" : "Not done"}: ${why.message}.`, "bad");
+      isRunning = false;
+      allow();
     }
   };
   back.onclick = () => box.close();
+  box.onchange = allow;
+  allow();
   box.onclose = () => box.remove();
   document.body.append(box);
   box.showModal();

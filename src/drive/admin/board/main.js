@@ -4,13 +4,14 @@ import { clients } from "/board/clients.js";
 import { ask, el, morph, show } from "/board/page.js";
 import { data } from "/board/data.js";
 import { latency } from "/board/latency.js";
+import { move } from "/board/move.js";
 import { operate } from "/board/operate.js";
 import { overview } from "/board/overview.js";
 
 /// Name in the address, title, function that shows the page, and whether every update redraws it.
 const PAGES = [
   ["", "Overview", overview, true], ["latency", "Latency", latency, true], ["data", "Data", data, false],
-  ["clients", "Clients", clients, true], ["operate", "Operate", operate, true],
+  ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ["move", "Move", move, true],
 ];
 
 /// After this many failed requests in a row the node counts as dead.

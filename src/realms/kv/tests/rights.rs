@@ -13,12 +13,11 @@ fn kv_with(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, leased: &[Vec<
     for key in leased {
         apply(&mut kv, &leased_put(key));
     }
-    let root = vec![b"root".to_vec()];
-    kv.auth.add_user(b"root", b"", root);
-    kv.auth.add_user(b"ann", b"", vec![b"writer".to_vec()]);
-    kv.auth.add_role(b"writer", permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect());
-    kv.auth.set(true, 1, [1; 32]);
-    kv.auth.derive();
+    let user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
+    let roles =
+        vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
+    let users = vec![user("root", "root"), user("ann", "writer")];
+    kv.auth.replace(ops::Users { enabled: true, revision: 1, users, roles }, [1; 32]);
     kv
 }
 

@@ -1,0 +1,222 @@
+// A live move from etcd: both systems side by side, the lag, the proof, and the next step.
+
+import { nextStep, seal } from "/board/steps.js";
+import { ask, bytes, count, el, number, show, table } from "/board/page.js";
+
+const HEADLINES = {
+  none: "No move is under way.",
+  loading: "etcd leads, and quorate loads its data.",
+  following: "etcd leads, and quorate follows.",
+  fencing: "quorate is taking over. Writes wait.",
+  leading: "quorate leads, and etcd follows.",
+  returning: "etcd is taking over. Writes wait.",
+};
+/// Each colour has a sign and a word, for readers who cannot see it.
+const COLOURS = { green: ["✓", "In step"], yellow: ["!", "Not in step"], red: ["✕", "Failed"] };
+const LOADS = {
+  clearing: "Removing the old copy", downloading: "Downloading a snapshot", replicating: "Replicating the snapshot",
+};
+const KEYS = `move-from = "etcd"
+move-servers = [
+  "http://10.0.0.1:2379",
+  "http://10.0.0.2:2379",
+  "http://10.0.0.3:2379",
+]`;
+
+/// The leader's last report. It stays on the page during an election.
+let report = null;
+let differences = [];
+let isAsking = false;
+
+export async function move(cluster, path, query, moved) {
+  if (isAsking && !moved) return;
+  isAsking = true;
+  const address = location.hash;
+  let failure = null;
+  try {
+    report = await ask("/move");
+    differences = cluster.may.read && report.compare?.differences ? (await ask("/move/data")).differences : [];
+  } catch (why) {
+    failure = why.message;
+  }
+  isAsking = false;
+  if (location.hash !== address) return;
+  const stale = failure && el("p", { class: "bad", role: "status" }, `This page is out of date: ${failure}.`);
+  if (!report) return show(el("h1", {}, "Move"), stale);
+  if (!report.phase) return show(el("h1", {}, "Move"), stale, introduction());
+  const isBegun = report.phase !== "none";
+  const hasCopy = isBegun && report.phase !== "loading";
+  // The sections keep their places, so that the focus stays on a button when another section appears.
+  const section = (...children) => el("section", {}, children);
+  show(
+    el("h1", {}, isClosed(report) ? "quorate leads, and the way back is closed." : HEADLINES[report.phase]),
+    section(stale, isBegun ? [verdict(report), troubles(report), sides(report)]
+      : el("p", { class: "quiet" }, "This cluster is configured for a move from etcd.")),
+    section(report.load && loading(report.load)),
+    section(nextStep(report, cluster.may, !failure)),
+    section(report.order && latest(report.order)),
+    section(hasCopy && !isClosed(report) && lag(report)),
+    section(isBegun && members(report)),
+    section(hasCopy && comparison(report.compare, cluster.may)),
+    section(report.way_back && seal(cluster.may)),
+  );
+}
+
+const isClosed = (report) => report.way_back?.open === false;
+const code = (text) => el("code", { class: "flag" }, text);
+const age = (seconds) => (seconds < 120 ? `${number(seconds)}\u00a0s` : `${number(Math.floor(seconds / 60))}\u00a0min`);
+const facts = (all) =>
+  el("dl", { class: "facts" }, all.map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value))));
+
+function introduction() {
+  return el("section", { class: "prose" },
+    el("p", {}, "A new quorate cluster can follow a running etcd, prove that it holds the same data, and take over. ",
+      "Writes pause for less than a second, and there is a way back."),
+    el("h2", {}, "How to begin"),
+    el("p", {}, "This cluster is not configured for a move. Add these keys to the configuration of every node, ",
+      "with the client URLs of all etcd members:"),
+    el("pre", { tabindex: "0" }, KEYS),
+    el("p", { class: "note" }, "If etcd uses TLS, also set ", code("move-tls-ca"), ", ", code("move-tls-cert"), " and ",
+      code("move-tls-key"), ". If it has users, set ", code("move-user"), "."),
+    el("p", {}, "Restart the nodes. Then start the move on this page, or with ", code("quorate move start"), ". ",
+      code("docs/from-etcd.md"), " describes each step."));
+}
+
+function verdict(report) {
+  const { colour, proof, phase } = report;
+  const [sign, word] = COLOURS[colour];
+  const words = isClosed(report) ? `The way back is closed: ${report.way_back.why}.`
+    : phase === "loading" ? "Clients cannot read the copy until it is complete."
+      : !proof ? "There is no proof yet that both systems hold the same data."
+        : !proof.equal ? `The proof failed ${age(proof.age_s)} ago: ${proof.failure}.`
+          : `Both systems were proven equal ${age(proof.age_s)} ago, at revision ${number(proof.revision)}.`;
+  return el("p", { class: `verdict ${colour}` },
+    el("b", {}, el("span", { "aria-hidden": "true" }, `${sign} `), `${word}.`), ` ${words}`);
+}
+
+function troubles({ trouble }) {
+  return el("ul", { class: "findings", "aria-label": "What is wrong" },
+    trouble.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Trouble"), " with ", line)));
+}
+
+/// The two systems, and an arrow from the one that leads to the one that follows.
+function sides(report) {
+  const { leads, phase, lag } = report;
+  const there = report.members.filter((one) => !one.error);
+  const most = (key, tell) => (there.length ? tell(Math.max(...there.map((one) => one[key]))) : "unknown");
+  const isCounted = there.length > 0 && there.every((one) => one.watches !== null);
+  const side = (name, isLeader, role, all) => el("div", { class: isLeader ? "side leads" : "side" },
+    el("h2", {}, name, el("span", {}, isLeader ? "leads" : leads === "nobody" ? "waits" : role)), facts(all));
+  const flows = leads !== "nobody" && !isClosed(report);
+  const [label, line] = !flows ? ["No changes are copied", "M2,12H22M42,12H62M28,4V20M36,4V20"]
+    : leads === "old" ? ["Changes go from etcd to quorate", "M2,12H62M52,3L62,12L52,21"]
+      : ["Changes go from quorate to etcd", "M2,12H62M12,3L2,12L12,21"];
+  const words = !flows ? "stopped" : phase === "loading" ? "snapshot"
+    : lag.ms === null ? "lag unknown" : `${number(lag.ms)} ms behind`;
+  return el("div", { class: "sides" },
+    side("etcd", leads === "old", isClosed(report) ? "left behind" : "follows", [
+      ["revision", most("revision", number)],
+      ["members that answer", `${there.length} of ${report.members.length}`],
+      ["other clients’ watches", isCounted ? number(there.reduce((sum, one) => sum + one.watches, 0)) : "unknown"],
+      ["data file", most("bytes", bytes)],
+    ]),
+    el("p", { class: flows ? "flow" : "flow stopped" },
+      el("svg", { viewBox: "0 0 64 24", role: "img", "aria-label": label }, el("path", { d: line })), words),
+    side("quorate", leads === "quorate", phase === "loading" ? "loads" : "follows", [
+      ["revision", number(report.revision)], ["keys", number(report.keys)],
+      ["leases", number(report.leases)], ["data", bytes(report.bytes)],
+    ]));
+}
+
+function loading({ step, bytes: done, total }) {
+  return [
+    el("h2", {}, "Loading"),
+    el("p", {}, LOADS[step] ?? "Preparing", total ? `: ${bytes(done)} of ${bytes(total)}.` : "."),
+    el("progress", { max: total || 1, value: done, "aria-label": "Progress of this part of the load" }),
+  ];
+}
+
+/// The steps of the running order, or of the last one.
+function latest({ steps, notes, done, error, pause_ms: pause }) {
+  if (done && !error && steps.length + notes.length === 0) return null;
+  const isRehearsal = steps.some(({ what }) => what.includes("in place of the fence"));
+  const result = pause === null ? "Done." : `${isRehearsal ? "Predicted" : "Done"}: no writes for ${number(pause)} ms.`;
+  const took = (ms) => `${ms < 100 ? ms.toFixed(1) : number(ms)} ms`;
+  return [
+    el("h2", {}, done ? "The last step" : "The step under way"),
+    el("ol", { class: "steps" }, steps.map(({ what, ms }) => el("li", {}, el("span", {}, what), el("span", {}, took(ms))))),
+    notes.map((text) => el("p", { class: "note" }, text)),
+    error ? error.split("\n").map((line) => el("p", { class: "bad" }, `Not done: ${line}.`))
+      : el("p", {}, done ? result : "In progress."),
+  ];
+}
+
+/// One sample a second. The line has a gap where the lag is unknown.
+function lag({ lag: { ms, revisions, history } }) {
+  const most = Math.max(0, ...history);
+  const [top, width] = [Math.max(most, 10), Math.max(history.length - 1, 1)];
+  const runs = [[]];
+  history.forEach((value, at) => (value === null ? runs.push([]) : runs.at(-1).push([at, (39 - (38 * value) / top).toFixed(1)])));
+  const drawn = runs.filter((run) => run.length).map((run) => [
+    el("path", { d: `M${run[0][0]},40L${run.join("L")}L${run.at(-1)[0]},40Z` }), el("polyline", { points: run.join(" ") }),
+  ]);
+  const label = `The lag over the last ${age(history.length)}: at most ${number(most)} ms`;
+  const now = ms === null ? "unknown" : `${number(ms)} ms now`;
+  return el("div", { class: "lag" },
+    el("h2", {}, "Lag", el("span", { class: "quiet" }, ` – ${now}`, revisions ? `, ${count(revisions, "revision")}` : "")),
+    el("div", { class: "up" }, el("span", {}, `${number(top)} ms`), el("span", {}, "0")),
+    el("svg", { class: "spark", viewBox: `0 0 ${width} 40`, preserveAspectRatio: "none", role: "img", "aria-label": label },
+      drawn),
+    el("div", { class: "along" }, el("span", {}, `${age(history.length)} ago`), el("span", {}, "now")));
+}
+
+function members({ members }) {
+  const told = (tell) => (one) => (one.error ? "–" : tell(one));
+  const clients = (key) => told((one) => (one[key] === null ? "unknown" : number(one[key])));
+  return [
+    el("h2", {}, "etcd’s members and their clients"),
+    table("etcd’s members", [
+      ["member", (one) => one.url, "wraps"],
+      ["role", (one) => (one.error ? [`silent: ${one.error}`, "bad long"] : one.leads ? "leader" : "follower"), "wraps"],
+      ["version", told((one) => one.version)],
+      ["revision", told((one) => number(one.revision)), "number"],
+      ["watches", clients("watches"), "number"],
+      ["keep-alive streams", clients("keep_alives"), "number long"],
+    ], members),
+    el("p", { class: "note" }, "The counts come from etcd’s metrics, and omit quorate’s own watch. ",
+      "Clients that only read and write are not counted."),
+  ];
+}
+
+function comparison({ one_in: oneIn, reads, skipped, differences: differing }, may) {
+  const title = el("h2", {}, "Compared reads");
+  if (!oneIn && !reads) {
+    const command = code("quorate move compare --one-in 100");
+    return [title, el("p", { class: "quiet" }, "None. ", command, " sends a sample of the reads to both systems.")];
+  }
+  const answer = (name) => (one) => {
+    const { revision, count: keys, more, record } = one[name];
+    const found = record ? [
+      el("span", { class: "code" }, `${record.key} = ${record.value}`),
+      el("p", { class: "note" }, `created at ${number(record.create_revision)}, changed at ${number(record.mod_revision)}, `,
+        `version ${number(record.version)}, lease ${record.lease}`),
+    ] : "no further key";
+    return el("div", {}, found,
+      el("p", { class: "note" }, `revision ${number(revision)}, ${count(keys, "key")}`, more && ", truncated"));
+  };
+  return [
+    title,
+    facts([
+      ["sample", !oneIn ? "stopped" : oneIn === 1 ? "every read" : `1 of ${number(oneIn)} reads`],
+      ["compared", number(reads)], ["skipped", number(skipped)],
+      ["different", el("span", { class: differing ? "bad" : null }, differing ? `✕ ${number(differing)}` : "0")],
+    ]),
+    differing > 0 && !may.read && el("p", { class: "note" }, "The differences are shown to users who may read all data."),
+    differences.length > 0 && table("The newest differences", [
+      ["read", (one) => el("span", { class: "code" }, one.key, one.end && ` to ${one.end}`), "wraps"],
+      ["time", (one) => new Date(one.wall_ms).toLocaleString([], { hourCycle: "h23" }), "whole"],
+      ["etcd’s answer", answer("etcd"), "wraps whole"],
+      ["quorate’s answer", answer("quorate"), "wraps whole"],
+    ], [...differences].reverse()),
+  ];
+}

@@ -1,0 +1,96 @@
+//! Proves that both systems hold the same history, by etcd's own hash.
+
+use quorate_base::Nanos;
+use quorate_bolt::HashKv;
+use quorate_etcd::hash_slice;
+use quorate_realms::kv::Walk;
+use quorate_realms::kv::source::Move;
+use quorate_wire::protobuf::{number_in, put_number};
+
+use crate::hub::{Hub, Result, all, ms};
+use crate::old::{message, revision_in};
+
+/// The time between two proofs, and the age up to which one counts.
+const EVERY_MS: u64 = 300_000;
+pub const AGE_MAX_MS: u64 = 600_000;
+/// etcd reads its whole database for a hash.
+const PATIENCE: Nanos = ms(120_000);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hash {
+    pub value: u64,
+    pub revision: u64,
+    pub compacted: u64,
+}
+
+/// A member's hash at this revision, or at its current one if it is 0.
+pub async fn ask(hub: &Hub, member: usize, revision: u64) -> Result<Hash> {
+    hub.revision(member).await?; // The member catches up.
+    let request = message(|out| put_number(out, 1, revision));
+    let response =
+        hub.call_many(member, "/etcdserverpb.Maintenance/HashKV", &[&request], PATIENCE).await?.concat();
+    Ok(Hash {
+        value: number_in(&response, 2),
+        revision: if revision == 0 { revision_in(&response) } else { revision },
+        compacted: (number_in(&response, 3) as i64).max(0) as u64,
+    })
+}
+
+/// Makes a proof whenever there is none, or the last one is old.
+pub async fn run(hub: &Hub) {
+    hub.repeat("the proof", ms(50), async || {
+        let is_due = hub.source().proof.as_ref().is_none_or(|proof| {
+            proof.failure.is_none() && hub.wall_ms.get().abs_diff(proof.wall_ms) >= EVERY_MS
+        });
+        let has_revision = hub.source().follows() || hub.work.borrow().fed.is_some();
+        if is_due && has_revision {
+            let begin = hub.now();
+            let result = prove(hub).await;
+            // A hash is expensive for etcd, so a failed attempt is not repeated at once.
+            hub.sleep(Nanos(hub.now().since(begin).0 * u64::from(result.is_err()))).await;
+            result?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+async fn prove(hub: &Hub) -> Result<()> {
+    hub.best()?;
+    let doubts = hub.work.borrow().doubts;
+    let picture = hub.picture().await?;
+    let compacted = picture.compacted();
+    let revision = hub.work.borrow().fed.unwrap_or(u64::MAX).min(picture.revision());
+    if revision < compacted {
+        return Ok(()); // etcd has yet to reach the compaction.
+    }
+    // For the compaction revision itself, etcd returns the hash that it stored during that compaction.
+    let members: Vec<usize> = hub.usable().collect();
+    let asked =
+        members.iter().map(|member| ask(hub, *member, if revision == compacted { 0 } else { revision }));
+    let theirs = all(asked).await.into_iter().collect::<Result<Vec<Hash>>>()?;
+    if theirs.is_empty() || theirs.iter().any(|hash| (hash.revision, hash.compacted) != (revision, compacted))
+    {
+        return Err("the compaction revisions differ for the moment".into());
+    }
+    let (mut hash, mut walk) =
+        (HashKv::new(Some(compacted).filter(|revision| *revision > 0), revision), Walk::default());
+    while !hash_slice(&picture, &mut walk, &mut hash, revision) {
+        hub.pause().await;
+    }
+    let own = u64::from(hash.finish());
+    let failure = members.iter().zip(&theirs).find(|(_, hash)| hash.value != own).map(|(member, hash)| {
+        format!(
+            "at revision {revision}, {} has the hash {} and this cluster has {own}",
+            hub.config.servers[*member].url(),
+            hash.value
+        )
+    });
+    if let Some(why) = &failure {
+        tracing::error!("move: the proof has failed: {why}");
+    }
+    if hub.work.borrow().doubts == doubts {
+        hub.commit(&Move::Proved { revision, failure }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,117 @@
+//! The text of `quorate move status` and `quorate move compare`.
+
+use serde_json::Value;
+
+pub fn word(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn megabytes(bytes: &Value) -> String {
+    format!("{:.1} MB", bytes.as_f64().unwrap_or_default() / 1e6)
+}
+
+/// The state in one line.
+pub fn summary(report: &Value) -> String {
+    let (phase, load, proof) = (word(&report["phase"]), &report["load"], &report["proof"]);
+    let lag = match report["lag"]["ms"].as_u64() {
+        None => "the lag is unknown".to_owned(),
+        Some(ms) if report["leads"] == "quorate" => format!("etcd is {ms} ms behind"),
+        Some(ms) => format!("{ms} ms behind"),
+    };
+    match phase {
+        "none" => "no move is under way".to_owned(),
+        "loading" => format!(
+            "loading: {}, {} of {}",
+            word(&load["step"]),
+            megabytes(&load["bytes"]),
+            megabytes(&load["total"])
+        ),
+        _ if report["way_back"]["open"] == false => format!("{phase}, the way back is closed"),
+        _ if proof.is_null() => format!("{phase}, {lag}, no proof yet"),
+        _ if proof["equal"] == false => {
+            format!("{phase}, {lag}, DIFFERENT at revision {}", proof["revision"])
+        }
+        _ => format!("{phase}, {lag}, equal at revision {} ({} s ago)", proof["revision"], proof["age_s"]),
+    }
+}
+
+pub fn text(report: &Value) -> String {
+    let mut lines = vec![summary(report)];
+    if report["phase"] != "none" {
+        let [revision, keys, leases] = ["revision", "keys", "leases"].map(|key| &report[key]);
+        lines.push(format!(
+            "here      revision {revision}, {keys} keys, {leases} leases, {}",
+            megabytes(&report["bytes"])
+        ));
+        lines.extend(list(&report["members"]).iter().map(member));
+    }
+    match report["way_back"]["open"].as_bool() {
+        Some(true) => lines.push("way back  open: `quorate move back`".into()),
+        Some(false) => lines.push(format!("way back  closed: {}", word(&report["way_back"]["why"]))),
+        None => {}
+    }
+    if report["compare"]["one_in"] != 0 || report["compare"]["reads"] != 0 {
+        lines.push(format!("compare   {}", comparison(&report["compare"])));
+    }
+    lines.extend(word(&report["trouble"]).lines().map(|line| format!("trouble   {line}")));
+    if let Some(step) = report["next"]["step"].as_str() {
+        lines.push(format!("next      `quorate move {step}`"));
+        lines.extend(list(&report["next"]["blockers"]).iter().map(|why| format!("not yet   {}", word(why))));
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+fn member(member: &Value) -> String {
+    let url = word(&member["url"]);
+    if let Some(why) = member["error"].as_str() {
+        return format!("etcd      {url}: {why}");
+    }
+    let clients = match member["watches"].as_u64() {
+        Some(watches) => format!("{watches} other watches, {} keep-alive streams", member["keep_alives"]),
+        None => "clients unknown".to_owned(),
+    };
+    let role = if member["leads"] == true { "leader" } else { "follower" };
+    format!(
+        "etcd      {url}: {} {role}, revision {}, {clients}",
+        word(&member["version"]),
+        member["revision"]
+    )
+}
+
+pub fn comparison(compare: &Value) -> String {
+    let rate = match compare["one_in"].as_u64() {
+        Some(0) | None => "stopped".to_owned(),
+        Some(one_in) => format!("one of {one_in} reads"),
+    };
+    format!(
+        "{rate}; {} compared, {} skipped, {} different",
+        compare["reads"], compare["skipped"], compare["differences"]
+    )
+}
+
+pub fn differences(data: &Value) -> String {
+    let side = |name: &str, difference: &Value| {
+        let (answer, record) = (&difference[name], &difference[name]["record"]);
+        let record = if record.is_null() { "no further key".to_owned() } else { record.to_string() };
+        format!(
+            "  {name:<8} revision {}, count {}, more {}: {record}\n",
+            answer["revision"], answer["count"], answer["more"]
+        )
+    };
+    let one = |difference: &Value| {
+        let end =
+            Some(word(&difference["end"])).filter(|end| !end.is_empty()).map(|end| format!(" to {end}"));
+        format!(
+            "{}{}\n{}{}",
+            word(&difference["key"]),
+            end.unwrap_or_default(),
+            side("quorate", difference),
+            side("etcd", difference)
+        )
+    };
+    list(&data["differences"]).iter().map(one).collect()
+}
