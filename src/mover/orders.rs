@@ -35,7 +35,7 @@ async fn carry_out(hub: &Hub, order: Order) -> Result<Option<Nanos>> {
     }
     let phase = hub.source().phase;
     match (order, phase) {
-        (Order::Check, _) => _ = check(hub).await?,
+        (Order::Check, _) => _ = check(hub, true).await?,
         (Order::Start { again }, Phase::None | Phase::Loading | Phase::Following) => {
             start(hub, again).await?
         }
@@ -65,8 +65,9 @@ async fn carry_out(hub: &Hub, order: Order) -> Result<Option<Nanos>> {
     Ok(None)
 }
 
-/// Examines etcd and this cluster, and changes nothing. Returns the id of etcd's cluster.
-async fn check(hub: &Hub) -> Result<u64> {
+/// Examines etcd and this cluster, and changes nothing. Returns the id of etcd's cluster. `compares` lets each member
+/// hash its data, which takes long. A start omits that, because the first proof does it.
+async fn check(hub: &Hub, compares: bool) -> Result<u64> {
     let servers = &hub.config.servers;
     all((0..servers.len()).map(|member| hub.ask_status(member))).await;
     let (mut problems, mut answering) = (Vec::new(), Vec::<(usize, Status)>::new());
@@ -92,13 +93,11 @@ async fn check(hub: &Hub) -> Result<u64> {
         } else if status.cluster != cluster {
             problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
         } else {
-            let hash = proof::ask(hub, *member, revision).await.ok();
+            let hash = if compares { proof::ask(hub, *member, revision).await.ok() } else { None };
             let shown =
-                hash.map_or("no hash".into(), |hash| format!("hash {} at revision {revision}", hash.value));
-            hub.desk.note(format!(
-                "{url}: member {id:x}, etcd {version}, {:.1} MB, {shown}",
-                *bytes as f64 / 1e6
-            ));
+                hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
+            hub.desk
+                .note(format!("{url}: member {id:x}, etcd {version}, {:.1} MB{shown}", *bytes as f64 / 1e6));
             hashes.extend(hash);
         }
     }
@@ -134,7 +133,7 @@ async fn start(hub: &Hub, again: bool) -> Result<()> {
     if phase != Phase::None && !again {
         return Ok(());
     }
-    let cluster = check(hub).await?;
+    let cluster = check(hub, false).await?;
     if phase == Phase::None {
         conduct::claim(hub).await?;
     }

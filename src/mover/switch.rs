@@ -27,6 +27,7 @@ async fn step<T>(hub: &Hub, what: &str, task: impl Future<Output = Result<T>>) -
 /// Waits until nothing stands in the way of this order.
 async fn prepare(hub: &Hub, order: Order) -> Result<()> {
     let (end, brake_at) = (hub.now().plus(PREPARATION_MAX), hub.now().plus(BRAKE_AFTER));
+    let mut has_braked = false;
     loop {
         let obstacles = report::obstacles(hub, order);
         if obstacles.is_empty() {
@@ -40,6 +41,12 @@ async fn prepare(hub: &Hub, order: Order) -> Result<()> {
             && report::lags_too_far(hub)
             && hub.work.borrow().fed.is_some()
         {
+            if !std::mem::replace(&mut has_braked, true) {
+                hub.desk.note(format!(
+                    "etcd lags: until it has caught up, writes are held for {} ms at a time",
+                    BRAKE.as_millis()
+                ));
+            }
             brake(hub, end).await?;
         } else {
             hub.sleep(ms(20)).await;

@@ -17,6 +17,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 import changes
+import moves
 from world import Browser, Cluster, ask
 
 # A znode name and value that run as a script unless the page escapes them.
@@ -105,6 +106,7 @@ def main(program, shots=None):
         os.kill(follower["pid"], signal.SIGKILL)
         browser.sees("1 of 3 voters answer", "nothing can be written", seconds=15)
         browser.look("lost-overview")
+        moves.trip(browser, program)
         assert not browser.wrong, "\n".join(browser.wrong)
     print("board: ok")
 

@@ -15,7 +15,8 @@ from selenium.webdriver.common.by import By
 WIDTHS = {"wide": 1280, "middle": 800, "phone": 390}
 DOCS = pathlib.Path(__file__).resolve().parents[3] / "docs"
 # The screenshots that are kept in the repository, named as in `look`.
-KEPT = {"busy-overview-wide-light", "busy-overview-phone-dark", "busy-znode-wide-light", "busy-latency-wide-light", "broken-overview-wide-light"}
+KEPT = {"busy-overview-wide-light", "busy-overview-phone-dark", "busy-znode-wide-light", "busy-latency-wide-light",
+        "broken-overview-wide-light", "following-move-wide-light"}
 
 
 def within(seconds, what, check):
