@@ -115,7 +115,8 @@ fn difference(request: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Value> {
                 "lease": format!("{:x}", record.lease),
             })
         });
-        json!({ "revision": revision_in(response), "count": totals(response).1, "more": totals(response).0 != 0, "record": record })
+        let (more, count) = totals(response);
+        json!({ "revision": revision_in(response), "count": count, "more": more != 0, "record": record })
     };
     Some(json!({
         "key": shown(within(request, 1)),

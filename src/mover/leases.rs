@@ -166,7 +166,7 @@ pub async fn grant(
     Ok(())
 }
 
-/// Makes etcd's leases equal to the picture's. etcd must be at the picture's revision, so that a lease that has ended has no keys.
+/// Makes etcd's leases equal to the picture's. etcd must be at the picture's revision, so that an ended lease has no keys.
 pub async fn mirror(hub: &Hub, member: usize, picture: &Picture) -> Result<()> {
     let ended: Vec<u64> = hub
         .work

@@ -8,7 +8,7 @@ use quorate_realms::kv::source::Move;
 use quorate_wire::protobuf::{number_in, put_number};
 
 use crate::hub::{Hub, Result, all, ms};
-use crate::old::{message, revision_in};
+use crate::old::{RANGE, message, probe, revision_in};
 
 /// The time between two proofs, and the age up to which one counts.
 const EVERY_MS: u64 = 300_000;
@@ -55,14 +55,23 @@ pub async fn run(hub: &Hub) {
     .await;
 }
 
+/// Whether this is the member's compaction revision. Two reads tell that much faster than a hash.
+async fn has_compacted_to(hub: &Hub, member: usize, revision: u64) -> Result<bool> {
+    let is_gone = async |revision| match hub.call(member, RANGE, &probe(revision)).await {
+        Err(failure) if !failure.is_compacted() => Err(failure),
+        result => Ok(result.is_err()),
+    };
+    Ok(!is_gone(revision.max(1)).await? && (revision < 2 || is_gone(revision - 1).await?))
+}
+
 async fn prove(hub: &Hub) -> Result<()> {
-    hub.best()?;
+    let member = hub.best()?;
     let doubts = hub.work.borrow().doubts;
     let picture = hub.picture().await?;
     let compacted = picture.compacted();
     let revision = hub.work.borrow().fed.unwrap_or(u64::MAX).min(picture.revision());
-    if revision < compacted {
-        return Ok(()); // etcd has yet to reach the compaction.
+    if revision < compacted || !has_compacted_to(hub, member, compacted).await? {
+        return Ok(()); // The follower has yet to repeat a compaction.
     }
     // For the compaction revision itself, etcd returns the hash that it stored during that compaction.
     let members: Vec<usize> = hub.usable().collect();

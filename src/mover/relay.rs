@@ -1,7 +1,7 @@
 //! Serves clients' requests while etcd leads. The realm has checked their permissions.
 //!
-//! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable read waits until this node has
-//! reached etcd's current revision. A request that meets the fence is held, and goes back to its door when this cluster leads.
+//! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable read waits until this node
+//! has reached etcd's current revision. A request that meets the fence is held until this cluster leads.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;

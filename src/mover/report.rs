@@ -201,6 +201,7 @@ fn report(hub: &Hub) -> Value {
         false => work.fed.map(|fed| view.revision.saturating_sub(fed)),
     };
     let troubles: Vec<String> = work.troubles.iter().map(|(task, why)| format!("{task}: {why}")).collect();
+    let (step, bytes, total) = work.load;
     let is_ours = matches!(source.phase, Phase::Leading | Phase::Returning);
     json!({
         "from": "etcd",
@@ -220,7 +221,7 @@ fn report(hub: &Hub) -> Value {
             "equal": proof.failure.is_none(),
             "failure": proof.failure,
         })),
-        "load": (source.phase == Phase::Loading).then(|| json!({ "step": work.load.0, "bytes": work.load.1, "total": work.load.2 })),
+        "load": (source.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
         "way_back": is_ours.then(|| json!({ "open": source.closed.is_none(), "why": source.closed, "blockers": back_blockers })),
         "trouble": troubles.join("\n"),
         "compare": {

@@ -1,8 +1,8 @@
 //! Sends requests to etcd so that they take effect in order, with many under way at once.
 //!
 //! etcd starts a goroutine for each request, and reorders those that it reads together. A fixed pause does not prevent that on a
-//! busy host. So each request travels with a trivial call, the *echo*. Its answer shows that etcd has read the request, long before
-//! the request is committed. If one still comes too early, it and all after it fail, and are sent again as a new *wave*.
+//! busy host. So each request travels with a trivial call, the *echo*. Its answer shows that etcd has read the request,
+//! long before it is committed. If one still comes too early, it and all after it fail, and are sent again as a new *wave*.
 
 use std::collections::VecDeque;
 

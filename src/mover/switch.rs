@@ -13,6 +13,8 @@ const PREPARATION_MAX: Nanos = ms(30_000);
 /// If etcd has not caught up by itself after this long, a return holds writes repeatedly, each time for `BRAKE`.
 const BRAKE_AFTER: Nanos = ms(1000);
 const BRAKE: Nanos = ms(500);
+/// With a larger backlog of revisions, braking ends at once if it is hopeless. One hold says too little about a smaller one.
+const BACKLOG_SMALL: u64 = 20_000;
 /// A switch or a return is undone if it has not completed after this long.
 const PAUSE_MAX: Nanos = ms(2000);
 
@@ -64,7 +66,7 @@ async fn brake(hub: &Hub, end: Nanos) -> Result<()> {
     let (done, left) = (fed().saturating_sub(before), revision.saturating_sub(fed()));
     if has_caught_up {
         hub.work.borrow_mut().lag = Some(Nanos(0));
-    } else if done > 0 && left / done > 4 * (end.since(hub.now()).0 / BRAKE.0) {
+    } else if left > BACKLOG_SMALL && left / done.max(1) > 4 * (end.since(hub.now()).0 / BRAKE.0) {
         return Err(format!("etcd is {left} revisions behind; lower the load until it has caught up"));
     }
     hub.sleep(ms(15)).await;

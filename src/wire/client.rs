@@ -1,5 +1,5 @@
-//! A gRPC client without I/O, for the mover, tools, tests and the simulator. Its users consume all input at once, so it grants the server
-//! the largest flow-control windows.
+//! A gRPC client without I/O, for the mover, tools, tests and the simulator. Its users consume all input at once, so it grants
+//! the server the largest flow-control windows.
 
 use std::collections::{BTreeMap, VecDeque};
 

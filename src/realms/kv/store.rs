@@ -563,9 +563,9 @@ impl Store {
         self.deleted.len() + self.live == self.tables[KEYS].len()
     }
 
-    /// Frees the next changes below the revision `below`, and returns true if none remain. Stops after `deletions` deletions. `weight` other
-    /// changes count as one deletion, because they need no key lookup. Progress must depend only on the changes: a replica that
-    /// has loaded the trail from a snapshot reads blocks that other replicas skip.
+    /// Frees the next changes below the revision `below`, and returns true if none remain. Stops after `deletions` deletions.
+    /// `weight` other changes count as one deletion, because they need no key lookup. Progress must depend only on the changes: a
+    /// replica that has loaded the trail from a snapshot reads blocks that other replicas skip.
     pub fn free(&mut self, deletions: usize, weight: u64, below: u64) -> bool {
         let upto = if planted::is(Bug::FreeReadable) { self.revision } else { below };
         let (mut left, mut through) = (deletions as u64 * weight, false);

@@ -67,7 +67,9 @@ impl Method {
 
     /// Whether the method is exempt from the server's request timeout.
     pub fn is_patient(self) -> bool {
-        self.is_stream() || self.is_poured() || matches!(self, Method::Lock | Method::Campaign)
+        self.is_stream()
+            || self.is_poured()
+            || matches!(self, Method::Lock | Method::Campaign | Method::Hash | Method::HashKv)
     }
 
     /// Whether the method is allowed without authentication.
