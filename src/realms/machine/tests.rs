@@ -227,7 +227,7 @@ fn expiry_is_proposed_for_a_silent_session() {
 fn the_leader_compacts_although_authentication_is_on() {
     let mut machine = Machine::new();
     machine.core.raise_level(FEATURE);
-    apply(&mut machine, envelope(RealmId::Kv, ops::BUDGET), &10_000u64.to_le_bytes()).unwrap();
+    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::BUDGET), &10_000u64.to_le_bytes()).unwrap();
     while machine.kv().history_bytes().0 < 8_000 {
         let _ = write(&mut machine, envelope(RealmId::Kv, ops::WRITE), 1);
     }
