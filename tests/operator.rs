@@ -379,11 +379,11 @@ fn metrics_are_in_prometheus_text_format() {
     // Histograms are published once a second.
     let all = within(PATIENCE, || {
         let page = page();
-        let counted = sum(&page, "quorate_request_seconds", "_count{op=\"write\"");
+        let counted = sum(&page, "quorate_request_seconds", "_count{");
         let staged = sum(&page, "quorate_stage_seconds", "_count{stage=\"commit\"");
-        (counted >= 200.0 && staged > 0.0).then_some(page)
+        (counted >= 400.0 && staged > 0.0).then_some(page)
     });
-    let all = all.expect("every write is counted");
+    let all = all.expect("every request is counted");
     assert!(
         sum(&all, "quorate_edge_writes_total", "") >= 200.0
             && sum(&all, "quorate_edge_reads_total", "") >= 200.0
@@ -405,10 +405,8 @@ fn metrics_are_in_prometheus_text_format() {
     }
     let (soon, counted) = ("le=\"1.048576\"", "_count{");
     let [soon, counted] = [soon, counted].map(|with| sum(&all, "quorate_request_seconds", with));
-    assert!(
-        counted >= 400.0 && soon * 2.0 >= counted,
-        "{soon} of {counted} requests took less than a second"
-    );
+    assert!(soon * 2.0 >= counted, "{soon} of {counted} requests took less than a second");
+    assert!(sum(&all, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();
     assert!(sum(&page(), "quorate_edge_writes_total", "") > sum(&all, "quorate_edge_writes_total", ""));
 }
