@@ -6,6 +6,7 @@
 //! searching again.
 
 use super::inner::{Children, Inner, Node};
+use super::leaf::Leaf;
 use super::page::{Page, View};
 use super::{KEYS_AHEAD, Table, Way};
 
@@ -26,16 +27,30 @@ fn tag(key: &[u8]) -> u64 {
     key.last_chunk::<8>().map_or(0, |tail| u64::from_le_bytes(*tail)) ^ key.len() as u64
 }
 
-impl Ahead {
-    pub fn way_to(&mut self, key: &[u8]) -> Option<Way> {
-        let rest = &self.ways[self.next..self.end];
-        let at = rest.iter().position(|(of, _)| *of == tag(key))?;
-        self.next += at + 1;
-        Some(rest[at].1)
-    }
-}
-
 impl Table {
+    /// The number of the path that `foresee` has found to this key's record, and its leaf, if the record is still there.
+    #[inline]
+    pub(super) fn foreseen(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
+        let ahead = self.ahead.as_ref()?;
+        let nth = (ahead.next..ahead.end).find(|nth| ahead.ways[*nth].0 == tag(key))?;
+        let way = ahead.ways[nth].1;
+        let (at, leaf) = (way.place.ok()?, self.leaf(way)?);
+        let page = View(leaf.here()?);
+        (at < page.count() && page.key(at) == *key).then_some((nth, leaf))
+    }
+
+    /// The path found by `foresee`, if it is still valid; otherwise that of `locate`.
+    #[inline]
+    pub(super) fn way_to(&mut self, key: &[u8]) -> Way {
+        match (self.foreseen(key).map(|found| found.0), &mut self.ahead) {
+            (Some(nth), Some(ahead)) => {
+                ahead.next = nth + 1;
+                ahead.ways[nth].1
+            }
+            _ => self.locate(key),
+        }
+    }
+
     /// Whether the table is large enough for `foresee` to help.
     pub fn is_far(&self) -> bool {
         self.bytes > WORTH_IT

@@ -242,18 +242,6 @@ impl Table {
         }
     }
 
-    /// The path found by `foresee`, if it is still valid; otherwise that of `locate`.
-    #[inline]
-    fn way_to(&mut self, key: &[u8]) -> Way {
-        let seen = self.ahead.as_mut().and_then(|ahead| ahead.way_to(key)).filter(|way| {
-            let (Ok(at), Some(leaf)) = (way.place, self.leaf(*way).and_then(Leaf::here)) else {
-                return false;
-            };
-            at < View(leaf).count() && View(leaf).key(at) == *key
-        });
-        seen.unwrap_or_else(|| self.locate(key))
-    }
-
     /// Writes a record. Returns true if it replaced one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> bool {
         let way = self.way_to(key);

@@ -22,7 +22,7 @@ pub struct Span<'a> {
 impl Table {
     /// Names the leaf of `key`, if it is away. Otherwise marks it as used, which delays its eviction.
     pub fn want(&self, key: &[u8], wants: &mut Wants) {
-        self.name(&self.node_from(key).0[0], wants);
+        self.name(self.foreseen(key).map_or_else(|| &self.node_from(key).0[0], |found| found.1), wants);
     }
 
     /// Like `want`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
