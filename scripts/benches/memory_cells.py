@@ -1,5 +1,6 @@
 """The cells of `scripts/bench memory`. Each writes its figures into `raw` as soon as it has them."""
 
+import argparse
 import base64
 import contextlib
 import math
@@ -33,33 +34,44 @@ def paced(rate, conns=6):
     return ["--conns", conns, "--depth", 256, "--rate", rate, "--tick-us", 3000]
 
 
+def beside(args):
+    """The arguments for a second cluster at the same time."""
+    return argparse.Namespace(**vars(args) | {"port_offset": args.port_offset + 1000})
+
+
 def growth(before, after):
     return None if before is None or after is None else after - before
 
 
-def writes(rig, phase, keys):
+def in_turns(args, loads):
+    """Runs two loads alternately, in the order A B B A, because the speed of a shared machine drifts within minutes."""
+    orders = [list(loads), list(loads)[::-1]]
+    return [{name: loads[name]() for name in orders[nth % 2]} for nth in range(args.turns)]
+
+
+def writes(rig, phase, keys, secs):
     """Overwrites the first `keys` keys at full speed."""
     rig.enter(phase)
     node = rig.nodes[0]
     reads = rig.counter(node, "leaf_reads")
-    result = rig.load([*FULL, *existing(keys)], rig.args.warmup, rig.args.secs)
+    result = rig.load([*FULL, *existing(keys)], rig.args.warmup, secs)
     return {"keys": keys, "leaf_reads_with_warmup": growth(reads, rig.counter(node, "leaf_reads"))} | result
 
 
 def one(args, record):
     raw, hot_keys = record.raw, keys_of(args.hot_gb)
-    with Rig(args, "hot keys only", 1, hot_keys, "none") as rig, record.watch(rig):
-        rig.start()
-        rig.fill()
-        raw["hot_alone"] = writes(rig, "hot", hot_keys)
     with Rig(args, "all keys", 1, keys_of(args.one_gb), args.one_memory) as rig, record.watch(rig):
         rig.start()
         node = rig.nodes[0]
         raw["fill"] = rig.fill()
-        raw["random"] = writes(rig, "random", rig.keys)
+        raw["random"] = writes(rig, "random", rig.keys, args.secs)
         rig.enter("loading the hot keys")
         rig.create(hot_keys)
-        raw["hot"] = writes(rig, "hot", hot_keys)
+        with Rig(beside(args), "hot keys only", 1, hot_keys, "none") as alone, record.watch(alone):
+            alone.start()
+            alone.fill()
+            hot = lambda at: lambda: writes(at, "hot", hot_keys, args.turn_secs)
+            raw["turns"] = in_turns(args, {"small": hot(alone), "large": hot(rig)})
 
         rig.enter("kill")
         load = rig.begin_load([*FULL, *existing(rig.keys)], 0, 10 * SECS_BEFORE_KILL)
@@ -305,14 +317,18 @@ def hour(rig, raw):
 def leases(args, record):
     flags = ["--workload", "k8s-leases", "--scale", args.leases_scale]
     record.raw |= {"door": args.leases_door, "scale": args.leases_scale}
-    for name, objects, memory in [("small", 0, "none"), ("large", args.objects, args.leases_memory)]:
-        with Rig(args, f"{name} state", 3, objects, memory) as rig, record.watch(rig):
-            rig.start()
-            if objects:
-                record.raw["fill"] = rig.fill(OBJECT_BYTES, "objects/")
-                rig.checkpoint()
-            rig.enter("renewals")
-            record.raw[name] = rig.load(flags, args.warmup, args.leases_secs, args.leases_door, extra_secs=PATIENCE_SECS)
+
+    def renewals(rig):
+        rig.enter("renewals")
+        return rig.load(flags, args.warmup, args.turn_secs, args.leases_door, extra_secs=PATIENCE_SECS)
+
+    with Rig(args, "large state", 3, args.objects, args.leases_memory) as large, record.watch(large):
+        large.start()
+        record.raw["fill"] = large.fill(OBJECT_BYTES, "objects/")
+        large.checkpoint()
+        with Rig(beside(args), "small state", 3, 0, "none") as small, record.watch(small):
+            small.start()
+            record.raw["turns"] = in_turns(args, {"small": lambda: renewals(small), "large": lambda: renewals(large)})
 
 
 # The cells that share three nodes, in the order in which they run.

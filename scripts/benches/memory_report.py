@@ -1,6 +1,7 @@
 """Makes README.md of a folder of `scripts/bench memory` from its raw files."""
 
 import json
+import statistics
 from collections import Counter
 
 from state_report import MARKS, marks, number, table
@@ -15,7 +16,7 @@ shows any others. A value has 1,000 B: a counter and random letters, which are t
 
 ONE = """\
 Each load is 16 connections with 32 writes in flight on each. The hot keys are neighbours: the first of the key space. Each is
-written once before their load begins. Their rate is compared with that of a fresh node that holds only them and has no budget.
+written once before their load begins. A second node holds only them and has no budget, and the two are loaded in turns.
 *Ready* is the time from the start of the process until it has answered a linearizable read and a write of a random key. The kill
 comes after 5 s of random writes at full speed, and the stop (SIGTERM) after 3 s at 5,000 writes/s.
 """
@@ -52,7 +53,7 @@ schedule, or the longest time without an acknowledged write to a hot key if that
 
 LEASES = """\
 The workload `k8s-leases` of `scripts/bench leases`, with one watcher, on two fresh clusters of three nodes. The first has no
-budget. The second has one, and holds objects of 5 KB besides, which nobody reads or writes during the load.
+budget. The second has one, and holds objects of 5 KB besides, which nobody reads or writes. The two are loaded in turns.
 """
 
 MEMORY = """
@@ -118,14 +119,34 @@ def fill(cell):
     ]
 
 
+def turns(cell, large, small):
+    """The medians of the loads that ran in turns. Each ratio is that of two neighbouring loads."""
+    pairs = cell.get("turns", [])
+    ratios = [pair["large"]["ops_per_s"] / pair["small"]["ops_per_s"] for pair in pairs]
+
+    def median(side, key, unit=1):
+        return statistics.median(pair[side][key] / unit for pair in pairs) if pairs else None
+
+    return [
+        row(large, median("large", "ops_per_s")),
+        row(small, median("small", "ops_per_s")),
+        row(f"ratio of the two, median of {len(pairs)} turns", statistics.median(ratios) if pairs else None, least=0.9),
+        row("the lowest", min(ratios, default=None)),
+        row("the highest", max(ratios, default=None)),
+        row("server CPU per operation with the large state, µs", median("large", "server_cpu_us_per_op")),
+        row("with the small state, µs", median("small", "server_cpu_us_per_op")),
+        row("p99 with the large state, ms", median("large", "p99_us", 1e3)),
+        row("with the small state, ms", median("small", "p99_us", 1e3)),
+        row("errors", sum(load["errors"] for pair in pairs for load in pair.values()), most=0),
+    ]
+
+
 def one(cell):
     return [
         *fill(cell),
         rate_row("random writes/s", cell.get("random"), 10_000),
         row("their longest pause, s", ratio(get(cell, "random", "max_gap_ms"), 1e3)),
-        rate_row("writes/s to the hot keys", cell.get("hot")),
-        rate_row("the same on a node that has only them", cell.get("hot_alone")),
-        row("ratio of the two", ratio(get(cell, "hot", "ops_per_s"), get(cell, "hot_alone", "ops_per_s")), least=0.9),
+        *turns(cell, "writes/s to the hot keys", "the same on a node that has only them"),
         row("ready after a kill, s", cell.get("ready_after_kill_s"), most=15),
         row("stop, s", cell.get("stop_s")),
         row("ready after a stop, s", cell.get("ready_after_stop_s"), most=8),
@@ -208,11 +229,7 @@ def hour(cell):
 
 def leases(cell):
     return [
-        rate_row(f"renewals/s through the {cell['door']} door, small state", cell.get("small")),
-        rate_row("the same beside the objects", cell.get("large")),
-        row("ratio of the two", ratio(get(cell, "large", "ops_per_s"), get(cell, "small", "ops_per_s")), least=0.9),
-        row("p99 with the small state, ms", ratio(get(cell, "small", "p99_us"), 1e3)),
-        row("p99 beside the objects, ms", ratio(get(cell, "large", "p99_us"), 1e3)),
+        *turns(cell, f"renewals/s through the {cell['door']} door beside the objects", "the same without them"),
         row("objects", get(cell, "fill", "keys")),
     ]
 
