@@ -16,8 +16,12 @@ pub enum Order {
     Switch {
         leaves_clients: bool,
         is_port_closed: bool,
+        pause_max: Nanos,
     },
-    Back,
+    /// This and a switch are undone when they have held writes for `pause_max`.
+    Back {
+        pause_max: Nanos,
+    },
     /// `detaches`: even while etcd leads.
     Finish {
         detaches: bool,
@@ -29,17 +33,31 @@ pub enum Order {
 }
 
 impl Order {
+    /// The default leaves time to undo a return within a second.
+    pub const PAUSE_MAX: Nanos = crate::hub::ms(900);
+    pub const SWITCH: Order =
+        Order::Switch { leaves_clients: false, is_port_closed: false, pause_max: Order::PAUSE_MAX };
+    pub const BACK: Order = Order::Back { pause_max: Order::PAUSE_MAX };
+
     /// Parses the name and the query of an admin request.
     pub fn parse(name: &str, query: &str) -> Result<Order, String> {
         let has = |word| query.split('&').any(|given| given == word);
+        let pause_max =
+            match query.split('&').find_map(|given| given.strip_prefix("max-pause-ms=")).map(str::parse) {
+                None => Order::PAUSE_MAX,
+                Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
+                Some(_) => return Err("max-pause-ms: a number from 1 to 4000".into()),
+            };
         Ok(match name {
             "check" => Order::Check,
             "start" => Order::Start { again: has("again") },
             "rehearse" => Order::Rehearse,
-            "switch" => {
-                Order::Switch { leaves_clients: has("leave-clients"), is_port_closed: has("port-closed") }
-            }
-            "back" => Order::Back,
+            "switch" => Order::Switch {
+                leaves_clients: has("leave-clients"),
+                is_port_closed: has("port-closed"),
+                pause_max,
+            },
+            "back" => Order::Back { pause_max },
             "finish" => Order::Finish { detaches: has("detach") },
             "compare" => {
                 let one_in = query.strip_prefix("one-in=").and_then(|number| number.parse().ok());

@@ -42,7 +42,7 @@ async fn carry_out(hub: &Hub, order: Order) -> Result<Option<Nanos>> {
         (Order::Rehearse | Order::Switch { .. }, Phase::Following) => {
             return switch::switch(hub, order).await.map(Some);
         }
-        (Order::Back, Phase::Leading) => return switch::back(hub).await.map(Some),
+        (Order::Back { pause_max }, Phase::Leading) => return switch::back(hub, pause_max).await.map(Some),
         (Order::Finish { detaches: false }, Phase::Leading) => finish(hub).await?,
         (Order::Finish { detaches: true }, Phase::Loading | Phase::Following) => detach(hub).await?,
         (Order::Finish { detaches: false }, Phase::Loading | Phase::Following) => {
@@ -122,8 +122,8 @@ async fn check(hub: &Hub, compares: bool) -> Result<u64> {
     if view.level < LEVEL {
         problems.push("some members of this cluster run an older release; upgrade them first".into());
     }
-    if source.phase == Phase::None && (view.revision > 1 || view.has_users) {
-        problems.push("this cluster has keys or users of its own; move into a new cluster".into());
+    if source.phase == Phase::None && (view.revision > 1 || view.leases > 0 || view.auth_revision > 1) {
+        problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
     }
     if problems.is_empty() { Ok(cluster) } else { Err(problems.join("\n")) }
 }

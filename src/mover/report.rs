@@ -49,7 +49,7 @@ pub fn alarms(hub: &Hub) -> Vec<String> {
 pub fn obstacles(hub: &Hub, order: Order) -> Vec<Obstacle> {
     let (source, view, mut all) = (hub.source(), hub.view(), Vec::new());
     let mut add = |passes, text: &str| all.push(Obstacle { text: text.to_owned(), passes });
-    if let (Order::Back, Some(why)) = (order, &source.closed) {
+    if let (Order::Back { .. }, Some(why)) = (order, &source.closed) {
         add(false, &format!("the way back is closed: {why}. Use `quorate export etcd` to return"));
         return all;
     }
@@ -74,13 +74,13 @@ pub fn obstacles(hub: &Hub, order: Order) -> Vec<Obstacle> {
         _ => {}
     }
     alarms(hub).iter().for_each(|alarm| add(false, alarm));
-    if order == Order::Back {
+    if matches!(order, Order::Back { .. }) {
         return all;
     }
     if source.is_sealed {
         add(true, "etcd still has the seal of the last switch");
     }
-    let Order::Switch { leaves_clients, is_port_closed } = order else { return all };
+    let Order::Switch { leaves_clients, is_port_closed, .. } = order else { return all };
     if view.is_crowded {
         add(
             false,
@@ -178,16 +178,14 @@ fn report(hub: &Hub) -> Value {
     let (leads, next, order) = match source.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("old", None, None),
-        Phase::Following => {
-            ("old", Some("switch"), Some(Order::Switch { leaves_clients: false, is_port_closed: false }))
-        }
+        Phase::Following => ("old", Some("switch"), Some(Order::SWITCH)),
         Phase::Fencing | Phase::Returning => ("nobody", None, None),
-        Phase::Leading => ("quorate", Some("finish"), Some(Order::Back)),
+        Phase::Leading => ("quorate", Some("finish"), Some(Order::BACK)),
     };
     let obstacles: Vec<String> =
         order.into_iter().flat_map(|order| obstacles(hub, order)).map(|one| one.text).collect();
     let (blockers, back_blockers) =
-        if order == Some(Order::Back) { (Vec::new(), obstacles) } else { (obstacles, Vec::new()) };
+        if order == Some(Order::BACK) { (Vec::new(), obstacles) } else { (obstacles, Vec::new()) };
     let age_ms = source.proof.as_ref().map(|proof| hub.wall_ms.get().saturating_sub(proof.wall_ms));
     let has_failed =
         source.closed.is_some() || source.proof.as_ref().is_some_and(|proof| proof.failure.is_some());

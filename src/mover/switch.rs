@@ -15,8 +15,6 @@ const BRAKE_AFTER: Nanos = ms(1000);
 const BRAKE: Nanos = ms(500);
 /// With a larger backlog of revisions, braking ends at once if it is hopeless. One hold says too little about a smaller one.
 const BACKLOG_SMALL: u64 = 20_000;
-/// A switch or a return is undone if it has not completed after this long.
-const PAUSE_MAX: Nanos = ms(2000);
 
 /// Runs one step and reports its duration.
 async fn step<T>(hub: &Hub, what: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
@@ -38,7 +36,7 @@ async fn prepare(hub: &Hub, order: Order) -> Result<()> {
         if hub.now() >= end || obstacles.iter().any(|obstacle| !obstacle.passes) {
             return Err(obstacles.into_iter().map(|obstacle| obstacle.text).collect::<Vec<_>>().join("\n"));
         }
-        if order == Order::Back
+        if matches!(order, Order::Back { .. })
             && hub.now() >= brake_at
             && report::lags_too_far(hub)
             && hub.work.borrow().fed.is_some()
@@ -79,9 +77,14 @@ async fn undo(hub: &Hub) -> Result<()> {
 }
 
 /// Runs the steps during which writes are held, and undoes them if they fail.
-async fn hold_writes(hub: &Hub, steps: impl Future<Output = Result<()>>) -> Result<()> {
-    let late = || Err(format!("it has not completed within {} ms", PAUSE_MAX.as_millis()));
-    let Err(why) = hub.within(PAUSE_MAX, steps).await.unwrap_or_else(late) else { return Ok(()) };
+async fn hold_writes(hub: &Hub, pause_max: Nanos, steps: impl Future<Output = Result<()>>) -> Result<()> {
+    let late = || {
+        Err(format!(
+            "it has not completed within {} ms; try again, or raise --max-pause-ms",
+            pause_max.as_millis()
+        ))
+    };
+    let Err(why) = hub.within(pause_max, steps).await.unwrap_or_else(late) else { return Ok(()) };
     undo(hub).await?;
     // The command that completes the steps may have been under way.
     Err(format!("{why}. This cluster is {} now", report::phase_name(hub.source().phase)))
@@ -90,6 +93,7 @@ async fn hold_writes(hub: &Hub, steps: impl Future<Output = Result<()>>) -> Resu
 /// Takes over from etcd, or rehearses that. Returns the time without writes.
 pub async fn switch(hub: &Hub, order: Order) -> Result<Nanos> {
     let is_real = order != Order::Rehearse;
+    let pause_max = if let Order::Switch { pause_max, .. } = order { pause_max } else { PREPARATION_MAX };
     step(hub, "checking etcd", async {
         let held = hub.chores.take(hub).await;
         hub.count_clients().await;
@@ -98,7 +102,7 @@ pub async fn switch(hub: &Hub, order: Order) -> Result<Nanos> {
     })
     .await?;
     let _held = hub.chores.take(hub).await;
-    let result = take_over(hub, hub.best()?, is_real).await;
+    let result = take_over(hub, hub.best()?, is_real, pause_max).await;
     if hub.source().follows() {
         hub.work.borrow_mut().kept = None;
         if let (Ok(member), Err(_)) = (hub.best(), &result) {
@@ -109,13 +113,15 @@ pub async fn switch(hub: &Hub, order: Order) -> Result<Nanos> {
         }
     }
     if !is_real {
-        let real = Order::Switch { leaves_clients: false, is_port_closed: false };
-        report::obstacles(hub, real).into_iter().for_each(|obstacle| hub.desk.note(obstacle.text));
+        report::obstacles(hub, Order::SWITCH).into_iter().for_each(|obstacle| hub.desk.note(obstacle.text));
+        if result.as_ref().is_ok_and(|pause| *pause > Order::PAUSE_MAX) {
+            hub.desk.note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
+        }
     }
     result
 }
 
-async fn take_over(hub: &Hub, member: usize, is_real: bool) -> Result<Nanos> {
+async fn take_over(hub: &Hub, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
     let seals = is_real && !hub.view().has_users;
     if seals {
         step(hub, "preparing the seal", fence::prepare_seal(hub, member)).await?;
@@ -134,7 +140,7 @@ async fn take_over(hub: &Hub, member: usize, is_real: bool) -> Result<Nanos> {
     })
     .await?;
     let begin = hub.now();
-    hold_writes(hub, async {
+    hold_writes(hub, pause_max, async {
         step(hub, "holding writes", hub.commit(if is_real { &Move::Fence } else { &Move::Look })).await?;
         let number = hub.source().fences;
         let revision = match is_real {
@@ -172,10 +178,10 @@ async fn take_over(hub: &Hub, member: usize, is_real: bool) -> Result<Nanos> {
 }
 
 /// Lets etcd lead again. Returns the time without writes.
-pub async fn back(hub: &Hub) -> Result<Nanos> {
-    step(hub, "waiting for etcd to catch up", prepare(hub, Order::Back)).await?;
+pub async fn back(hub: &Hub, pause_max: Nanos) -> Result<Nanos> {
+    step(hub, "waiting for etcd to catch up", prepare(hub, Order::BACK)).await?;
     let (member, begin) = (hub.best()?, hub.now());
-    hold_writes(hub, async {
+    hold_writes(hub, pause_max, async {
         step(hub, "holding writes", hub.commit(&Move::Return)).await?;
         let revision = step(hub, "sending the last changes and leases", async {
             let number = hub.work.borrow().settles + 1;

@@ -23,6 +23,13 @@ struct Consent {
     yes: bool,
 }
 
+#[derive(clap::Args)]
+struct Pause {
+    /// Undo the step when it has held writes for this long.
+    #[arg(long, value_name = "MS", default_value_t = quorate_mover::Order::PAUSE_MAX.as_millis())]
+    max_pause_ms: u64,
+}
+
 #[derive(clap::Subcommand)]
 enum Step {
     /// Examine etcd and this cluster. Changes nothing.
@@ -53,12 +60,16 @@ enum Step {
         #[arg(long)]
         port_closed: bool,
         #[command(flatten)]
+        pause: Pause,
+        #[command(flatten)]
         consent: Consent,
         #[command(flatten)]
         nodes: Nodes,
     },
     /// Let etcd lead again. This cluster then follows it.
     Back {
+        #[command(flatten)]
+        pause: Pause,
         #[command(flatten)]
         consent: Consent,
         #[command(flatten)]
@@ -104,16 +115,17 @@ pub fn run(args: Args) -> Result<(), String> {
         Step::Rehearse(nodes) => {
             order(&nodes, "rehearse").map(|done| println!("predicted: no writes for {} ms", done["pause_ms"]))
         }
-        Step::Switch { leave_clients, port_closed, consent, nodes } => {
+        Step::Switch { leave_clients, port_closed, pause, consent, nodes } => {
             consent.ask("Fence etcd, and let this cluster lead?")?;
             let flags = query(&[("leave-clients", leave_clients), ("port-closed", port_closed)]);
-            let done = order(&nodes, &format!("switch?{flags}"))?;
+            let done = order(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster leads; no writes for {} ms", done["pause_ms"]);
             Ok(())
         }
-        Step::Back { consent, nodes } => {
+        Step::Back { pause, consent, nodes } => {
             consent.ask("Let etcd lead again?")?;
-            order(&nodes, "back").map(|done| println!("etcd leads; no writes for {} ms", done["pause_ms"]))
+            order(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
+                .map(|done| println!("etcd leads; no writes for {} ms", done["pause_ms"]))
         }
         Step::Finish { detach, consent, nodes } => {
             consent.ask("End the move? This cannot be undone.")?;

@@ -6,6 +6,7 @@
 
 mod ageing;
 mod auth;
+mod bounce;
 mod changes;
 mod follow;
 mod guarded;

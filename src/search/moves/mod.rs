@@ -26,7 +26,8 @@ const NEW: usize = 1;
 /// The time with faults, and the limit for each step afterwards.
 const STORM: Nanos = Nanos(30_000_000_000);
 const PATIENCE: Nanos = Nanos(40_000_000_000);
-const SWITCH: Order = Order::Switch { leaves_clients: true, is_port_closed: false };
+const SWITCH: Order =
+    Order::Switch { leaves_clients: true, is_port_closed: false, pause_max: Order::PAUSE_MAX };
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -160,7 +161,7 @@ impl<'a> World<'a> {
     fn next_order(&self) -> Order {
         match self.phase {
             Phase::Following => SWITCH,
-            Phase::Leading => Order::Back,
+            Phase::Leading => Order::BACK,
             _ => Order::Start { again: false },
         }
     }

@@ -68,7 +68,7 @@ def step(browser, text, agree, result):
 
 
 def trip(browser, program):
-    """Starts a move, switches and finishes, all by button."""
+    """Takes each step of a move by its button."""
     with tempfile.TemporaryDirectory() as data, contextlib.ExitStack() as last:
         old = serve(last, program, f"{data}/old")
         new = serve(last, program, f"{data}/new", "--move-from", "etcd", "--move-servers", f"http://{old['etcd']}")
@@ -82,10 +82,15 @@ def trip(browser, program):
         browser.sees("How to begin", "move-servers")
         browser.look("unconfigured-move")
         browser.driver.get(f"http://{new['admin']}/#/move")
+        within(30, "the check is enabled", lambda: button(browser, "Check").is_enabled())
+        browser.press("Check")
+        browser.sees("The last step", "hash", "Done.")
         step(browser, "Start…", "Start the move", "The load has begun.")
         browser.sees("etcd leads, and quorate follows.", "In step.", "proven equal", "Switch needs your confirmation")
         browser.look("following-move")
         troubled(browser)
+        step(browser, "Load again…", "Load again", "The load has begun.")
+        browser.driver.execute_script(PRETEND, None, None)
         within(30, "the rehearsal is enabled", lambda: button(browser, "Rehearse").is_enabled())
         browser.press("Rehearse")
         browser.sees("Predicted: no writes for")
@@ -101,6 +106,10 @@ def trip(browser, program):
         browser.press("Close", "dialog")
         browser.sees("quorate leads, and etcd follows.", "fencing etcd", "taking over", "Back…")
         browser.look("leading-move")
+        step(browser, "Back…", "Go back to etcd", "etcd leads. There were no writes for")
+        assert report(new)["phase"] == "following"
+        subprocess.run([program, "move", "switch", "--yes", "--leave-clients", "--admin", new["admin"]], check=True)
+        browser.sees("quorate leads, and etcd follows.")
         seal = json.loads(ask(new["admin"], "GET", "/move/data")[1])["seal"]
         assert seal not in browser.text()
         browser.press("Finish…")
@@ -128,7 +137,6 @@ def troubled(browser):
     browser.sees("Failed. The proof failed", f"Switch is not possible: {EVIL}", f"{EVIL} = ", "Load again…")
     assert not button(browser, "Switch…").is_enabled() and not browser.driver.find_elements(By.TAG_NAME, "img")
     browser.look("failed-move")
-    browser.driver.execute_script(PRETEND, None, None)
 
 
 def main(program, shots=None):

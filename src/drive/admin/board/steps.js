@@ -108,7 +108,7 @@ function start(isAgain) {
 function takeOver(blockers) {
   const needed = OVERRIDES.filter((one) => blockers.some((blocker) => overrides(blocker, one)));
   propose("Fence etcd, and let quorate lead?", [
-    "Writes wait while quorate takes over, usually for less than a second. After two seconds, the switch is undone.",
+    "Writes wait while quorate takes over, for less than a second. If the switch takes longer, it is undone.",
     "Afterwards etcd follows quorate, so you can go back until you finish the move.",
     ...needed.map(([flag, words]) => el("label", { class: "consent" }, el("input", { type: "checkbox", name: flag }), words)),
   ], "Switch to quorate", async () => {

@@ -161,9 +161,10 @@ func (q *Quorate) moveWords(words ...string) []string {
 
 // Status is the output of `quorate move status --json`.
 type Status struct {
-	Phase    string
-	Revision int64
-	Proof    *struct {
+	Compacted int64
+	Phase     string
+	Revision  int64
+	Proof     *struct {
 		Revision int64
 		Equal    bool
 	}

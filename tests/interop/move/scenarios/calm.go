@@ -37,8 +37,10 @@ func short(t *trip) {
 }
 
 // rounds switches and goes back again and again. Abandoned leases are short, so that some expire in each phase.
+// There are no proxies here: they would share a process with the load, and slow down the way back.
 func rounds(t *trip) {
-	t.startBoth()
+	t.startEtcd(nil)
+	t.startQuorate(rig.Settings{"move-servers": t.etcd.URLs()})
 	t.load = must(load.Start(t.etcd.Access, load.Options{Rate: *rate, KeptTTL: 10, AbandonedTTL: 3, CompactsOnEtcd: true}))
 	stopWatching := must(t.load.Watch("the watcher on etcd", t.etcd.Access))
 	t.start()
@@ -49,7 +51,9 @@ func rounds(t *trip) {
 	began, first := time.Now(), t.load.Newest()
 	for round := range *roundCount {
 		for _, over := range []handover{forth, back} {
+			before := t.load.Newest()
 			time.Sleep(*dwell)
+			t.note("dwells", map[string]any{"phase": over.from, "revisions_per_s": float64(t.load.Newest()-before) / dwell.Seconds()})
 			if pause := t.hand(over); pause > *maxPause {
 				t.object("%s in round %d: no writes for %v", over.command, round+1, pause)
 			}
@@ -59,6 +63,21 @@ func rounds(t *trip) {
 	t.say("the load made %.0f revisions/s", reached)
 	t.figures["revisions_per_s"] = reached
 	t.end()
+}
+
+// compacting moves a cluster that compacts by itself. quorate must copy that in both directions, or no proof would succeed.
+func compacting(t *trip) {
+	t.startEtcd(nil, "--auto-compaction-mode=periodic", "--auto-compaction-retention=3s")
+	t.startQuorate(rig.Settings{})
+	t.follow(load.Options{Rate: min(*rate, 200), KeptTTL: 20, AbandonedTTL: 10})
+	for _, over := range []handover{forth, back, forth, back} {
+		time.Sleep(7 * time.Second)
+		t.hand(over)
+	}
+	t.judge()
+	time.Sleep(8 * time.Second) // etcd's compactions end when it has no new revisions.
+	status := must(t.quorate.Await("a proof", recovery, rig.Status.Proven))
+	expect(status.Compacted > 1, "quorate has not copied a compaction: %s", status.Text)
 }
 
 // withTLS moves a cluster that demands client certificates.

@@ -48,6 +48,7 @@ func scenarios() []scenario {
 		{name: "kills-leading", limit: usual, run: killsWhileLeading},
 		{name: "kills-back", limit: usual, run: killsDuringBack},
 		{name: "behind", limit: usual, run: behind},
+		{name: "compacting", limit: usual, run: compacting},
 		{name: "users", limit: usual, run: users},
 		{name: "tls", limit: usual, run: withTLS},
 		{name: "large", limit: usual, run: large},
