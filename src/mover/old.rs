@@ -1,5 +1,6 @@
 //! The old cluster: which members answer, how to log in, and the calls that several tasks make.
 
+use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::source::Phase;
 use quorate_wire::protobuf::{number_in, put_bytes, put_message, put_number, within};
@@ -14,6 +15,8 @@ pub const PATIENCE: Nanos = ms(2000);
 pub const SEAL_USER: &str = "quorate-move";
 /// A key for reads that only need the revision.
 pub const PROBE: &[u8] = b"quorate-move-probe";
+/// How long a request may still take after etcd has elected another leader.
+const AFTER_ELECTION: Nanos = ms(150);
 const PAGE_MAX: usize = 8 << 20;
 
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -149,12 +152,18 @@ impl Hub {
             let call = self.begin(member, path, messages, token, Some(timeout));
             self.find(|| call.result()).await
         };
-        self.within(timeout, attempt).await.unwrap_or_else(|| {
+        let failure = |text: &str| Err(Failure { url: self.config.servers[member].url().into(), text: text.into() });
+        // etcd never answers a request that it has passed to a leader that died.
+        let lost = async {
+            let leader = || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
+            let first = self.find(leader).await;
+            self.until(|| leader().is_some_and(|now| now != first)).await;
+            self.sleep(AFTER_ELECTION).await;
+            failure("etcd's leader has changed during the request")
+        };
+        self.within(timeout, or(attempt, lost)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
-            Err(Failure {
-                url: self.config.servers[member].url().into(),
-                text: "it does not answer in time".into(),
-            })
+            failure("it does not answer in time")
         })
     }
 
@@ -268,8 +277,9 @@ impl Hub {
             loop {
                 self.until(is_needed).await;
                 self.ask_status(member).await;
-                let is_well = self.leads(member).is_some();
-                self.sleep(ms(if is_well { 500 } else { 100 })).await;
+                let has_leader = || self.usable().any(|other| self.leads(other) == Some(true));
+                self.sleep(ms(50)).await;
+                self.within(ms(450), self.until(|| self.leads(member).is_none() || !has_leader())).await;
             }
         };
         all((0..self.config.servers.len()).map(survey)).await;
