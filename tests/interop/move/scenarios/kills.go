@@ -161,7 +161,17 @@ func killsWhileLeading(t *trip) {
 	t.follow(usualLoad())
 	t.hand(forth)
 	t.faultsIn("leading")
-	t.hand(back)
+	// etcd may be too far behind for one order, which gives up after 30 s.
+	for range 3 {
+		printed, err := t.quorate.Move("back", "--yes")
+		if err == nil {
+			break
+		}
+		expect(strings.Contains(printed, "lower the load"), "`move back` has failed: %s", printed)
+		t.note("backs_given_up", true)
+	}
+	t.expectPhase("following")
+	check(t.load.AwaitWrites(recovery))
 	t.end()
 }
 
