@@ -41,6 +41,23 @@ fn acknowledged_writes_outlive_kills_where_io_uring_is_forbidden() {
     kill_in_turn(cluster, setting("QUORATE_ROUNDS", 3));
 }
 
+/// Goal: a ZooKeeper client of a follower does not notice the death of the leader. On a busy machine, an election may take too long
+/// for that, so there are several attempts.
+#[test]
+fn a_zookeeper_connection_outlasts_an_election() {
+    let cluster = Cluster::start("zk-election");
+    let has_outlasted = (0..5).any(|nth| {
+        let (leader, at) = (cluster.leader(), cluster.node(cluster.follower()).zk.unwrap());
+        let mut keeper = within(RESUMES, || support::keeper::Keeper::connect(at)).expect("a session");
+        cluster.kill(&[leader]);
+        let result = keeper.create(&format!("/after-{nth}"), "the kill");
+        cluster.restart(leader);
+        cluster.await_ready(&[1, 2, 3]);
+        result == Some(0)
+    });
+    assert!(has_outlasted, "each election closed the connection");
+}
+
 fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
     let seed = setting("QUORATE_SEED", 1);
     let mut rng = Rng::new(seed);

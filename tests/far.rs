@@ -47,7 +47,7 @@ impl Server {
             flags.into_iter().flat_map(|(flag, value)| [format!("--{flag}"), value]).collect();
         format(&args, false);
         let child = serve(&args, &dir);
-        let node = Node { id, pid: child.id() as i32, native: native.to_string(), admin };
+        let node = Node { id, pid: child.id() as i32, native: native.to_string(), admin, zk: None };
         Server { child, dir, args, node }
     }
 

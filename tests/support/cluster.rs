@@ -25,6 +25,7 @@ pub struct Node {
     pub pid: i32,
     pub native: String,
     pub admin: SocketAddr,
+    pub zk: Option<SocketAddr>,
 }
 
 /// A running cluster. Its processes always end with it; its directory is kept if the test has failed.
@@ -127,6 +128,7 @@ impl Cluster {
             pid: node["pid"].as_i64().unwrap() as i32,
             native: node["native"].as_str().unwrap().into(),
             admin: node["admin"].as_str().unwrap().parse().unwrap(),
+            zk: node["zk"].as_str().and_then(|at| at.parse().ok()),
         };
         value["nodes"].as_array().unwrap().iter().map(node).collect()
     }

@@ -129,6 +129,7 @@ impl Lan {
     pub fn nodes(&self) -> Vec<Node> {
         let at = |id: u8, port: u16| format!("{}:{port}", self.address(id));
         let node = |id: u8| Node {
+            zk: None,
             id: u64::from(id),
             pid: self.children[usize::from(id) - 1].as_ref().map_or(0, |child| child.id() as i32),
             native: at(id, 7411),

@@ -26,6 +26,7 @@ mod server;
 mod session;
 mod sort;
 mod tables;
+mod timeouts;
 mod watches;
 pub mod wire;
 mod words;
@@ -314,11 +315,8 @@ impl Door for Zk {
         session.on_alarm(cx);
     }
 
-    fn on_serving(&mut self, _: &mut Session, cx: &mut Cx<'_>) {
-        // Disconnect as ZooKeeper does, so that clients move their sessions to a server that has a leader.
-        if !cx.serving {
-            cx.hang_up("this node has no leader with a quorum");
-        }
+    fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.awaits_leader(cx);
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

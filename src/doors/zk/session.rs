@@ -25,7 +25,7 @@ use super::long::Longs;
 use super::reconfig::Reconfig;
 use super::sort::{Class, Sort, check, class_of, is_list, is_table, watched_path};
 use super::watches::{Kind, mode};
-use super::{Zk, silence, tables, wire, words};
+use super::{Zk, tables, wire, words};
 
 /// How long a connection may take until its session is open.
 const HANDSHAKE: Nanos = Nanos(10_000_000_000);
@@ -91,6 +91,8 @@ pub struct Session {
     /// Clients may change the members here.
     pub(super) reconfigures: bool,
     pub(super) heard: Nanos,
+    /// While the node has no leader: when this connection is closed.
+    pub(super) patient_until: Option<Nanos>,
     queue: VecDeque<Item>,
     /// Long reads in progress. They precede all items in `queue`.
     pub(super) long: Longs,
@@ -128,6 +130,7 @@ impl Session {
             nonce: None,
             reconfigures: false,
             heard: cx.now,
+            patient_until: None,
             queue: VecDeque::new(),
             long: None,
             issued: 0,
@@ -172,17 +175,6 @@ impl Session {
         }
     }
 
-    pub fn on_alarm(&mut self, cx: &mut Cx<'_>) {
-        if self.phase != Phase::Open && self.phase != Phase::Leaving {
-            return cx.hang_up("no handshake within ten seconds");
-        }
-        let until = self.heard.plus(silence(self.timeout_ms));
-        if cx.now >= until {
-            return cx.hang_up("no request within the session timeout");
-        }
-        cx.alarm(until);
-    }
-
     pub fn on_bytes(&mut self, door: &mut Zk, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
         let mut taken = 0;
         let stop = loop {
@@ -190,6 +182,9 @@ impl Session {
             if cx.is_hanging_up() || self.phase == Phase::Leaving {
                 taken = bytes.len();
                 break Stop::Frame(1);
+            }
+            if self.phase == Phase::Open && self.awaits_leader(cx) {
+                break Stop::Session;
             }
             if self.phase == Phase::Greeting
                 && let Some(word) = rest.first_chunk::<4>().and_then(words::Word::of)
@@ -260,9 +255,6 @@ impl Session {
         let Ok((head, record)) = wire::Head::split(body) else {
             return cx.hang_up("the request header is incomplete");
         };
-        if !cx.serving {
-            return cx.hang_up("this node has no leader with a quorum");
-        }
         let is_login = matches!(head.code, op::AUTH | op::SASL);
         let is_let_in = is_login || self.is_let_in(door);
         if head.code == op::PING && is_let_in && self.queue.is_empty() && self.long.is_none() {

@@ -525,7 +525,7 @@ fn four_letter_words_are_answered_if_allowed() {
 }
 
 #[test]
-fn clients_are_refused_without_a_leader_and_silent_clients_are_disconnected() {
+fn silent_clients_are_disconnected() {
     let mut bench = bench();
     let client = Client::new(&mut bench);
     bench.set_now(Nanos::from_millis(9_999));
@@ -534,9 +534,25 @@ fn clients_are_refused_without_a_leader_and_silent_clients_are_disconnected() {
     bench.set_now(Nanos::from_millis(10_000));
     bench.alarm(client.conn);
     assert!(bench.take(client.conn).1);
+}
 
-    let mut client2 = Client::new(&mut bench);
+#[test]
+fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
+    let mut bench = bench();
+    let mut client = Client::new(&mut bench);
+    let at = |bench: &mut Bench, conn, millis| {
+        bench.set_now(Nanos::from_millis(millis));
+        bench.alarm(conn);
+        bench.take(conn)
+    };
     bench.set_serving(false);
-    client2.send_as(&mut bench, -2, op::PING, &[]);
-    assert_eq!(bench.take(client2.conn), (vec![], true), "no ping is answered as alive");
+    client.send_as(&mut bench, -2, op::PING, &[]);
+    assert_eq!(at(&mut bench, client.conn, 999), (vec![], false), "no ping is answered as alive");
+    bench.set_serving(true);
+    bench.bytes(client.conn, &[]); // The edge offers held input again.
+    let (pong, is_closed) = at(&mut bench, client.conn, 2000);
+    assert_eq!((pong.len(), is_closed), (20, false));
+    bench.set_serving(false);
+    assert_eq!(at(&mut bench, client.conn, 2999), (vec![], false));
+    assert_eq!(at(&mut bench, client.conn, 3000), (vec![], true));
 }
