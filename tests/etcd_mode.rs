@@ -4,6 +4,11 @@
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
+#[path = "etcd_mode/consul.rs"]
+mod consul;
+#[path = "etcd_mode/flags.rs"]
+mod flags;
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixDatagram;

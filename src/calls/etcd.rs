@@ -271,7 +271,7 @@ impl RandomClient for Gateway {
         }
         let path = format!("/v3/{}", rng.pick(schema::PATHS));
         let (_, layout, _) = schema::call(&path).expect("the path is from the gateway's table");
-        let body = json::write(layout, &message(layout, rng, words)).to_string();
+        let body = json::write(layout, &message(layout, rng, words));
         out.extend_from_slice(request("POST", &path, &self.authorization, &body).as_bytes());
         format!("POST {path}")
     }

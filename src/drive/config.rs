@@ -152,6 +152,8 @@ pub struct Config {
     /// The addresses of doors, including the admin door, that are enabled only by default. If such a port is in use, the node
     /// starts without that door.
     pub unasked: Vec<SocketAddr>,
+    /// Doors that also listen at Unix sockets.
+    pub listen_unix: Vec<(Listener, PathBuf)>,
     /// File of the secret between members, and whether members without it are accepted, too. `None`: there is no secret.
     pub peer_secret: Option<(PathBuf, bool)>,
     pub doors: doors::Configs,
@@ -348,6 +350,7 @@ impl Args {
             learners: Vec::new(),
             listen,
             unasked: Vec::new(),
+            listen_unix: Vec::new(),
             peer_secret,
             doors,
             admin: Some(admin),

@@ -52,10 +52,11 @@ pub use media::Files;
 pub use memory::{heed, touch_ahead, tuning, use_huge_pages};
 pub use question::{Whom, ask};
 use quorate_pipeline::station::Station;
-pub use serve::{Reread, draw_cluster, format, format_over, owner, random, serve};
+pub use reload::Reloader;
+pub use serve::{Reread, draw_cluster, format, format_over, owner, random, serve, serve_with};
 pub use setup::Setup;
 pub use start::{StartError, door_name, files_wanted, locked_bytes, probe_ring, secrets};
-pub use threads::Threads;
+pub use threads::{Threads, block_signals};
 
 use crate::config::Runtime;
 

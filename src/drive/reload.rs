@@ -66,6 +66,11 @@ impl Reloader {
     }
 }
 
+/// Asks for a reload, as an operator's SIGHUP does.
+pub fn ask() {
+    let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP);
+}
+
 /// Starts the thread that checks the files. It runs until the process ends.
 pub fn watch(mut all: Vec<Reloader>) -> io::Result<Refused> {
     let refused = Refused::default();

@@ -43,7 +43,16 @@ pub struct Reread {
 
 /// Runs the node until TERM, INT, or a failure of its disk. `reread` reads its rights again when the configuration's file
 /// changes.
-pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartError> {
+pub fn serve(config: Config, reread: Option<Reread>) -> Result<(), StartError> {
+    serve_with(config, reread, None)
+}
+
+/// Like `serve`, with one more thing to do at a reload.
+pub fn serve_with(
+    mut config: Config,
+    reread: Option<Reread>,
+    more: Option<Reloader>,
+) -> Result<(), StartError> {
     let runtime = start::check(&config)?;
     let mut threads = Threads::new(runtime);
     let keys = KeyRing::open(&config)?;
@@ -53,6 +62,7 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
         let rights = rights.clone();
         Reloader::new(vec![file], move || read().map(|read| rights.replace(read)))
     }));
+    files.extend(more);
     let secrets = start::secrets(&config)?;
     files.extend(secrets.as_ref().and_then(|secrets| start::secrets_again(&config, secrets)));
     let refused = reload::watch(files).map_err(StartError::Thread)?;
@@ -111,7 +121,9 @@ pub fn serve(mut config: Config, reread: Option<Reread>) -> Result<(), StartErro
     };
     let host =
         Host { exchange: mover.as_ref().map(|mover| mover.exchange.clone()), ..start::host(edge_count) };
-    let doors = Servers::open(&config.doors, &config.listen, &host)?;
+    let local = config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
+    let doors =
+        Servers::open(&config.doors, &Vec::from_iter(config.listen.iter().copied().chain(local)), &host)?;
     let mut pages = vec![sources::of_process()];
     let (mut edge_counters, mut waited, mut rosters) = (Vec::new(), Vec::new(), Vec::new());
     let mut edges = Vec::new();

@@ -2,8 +2,11 @@
 
 use std::io;
 use std::mem::{size_of, zeroed};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 
 /// An address in the kernel's form.
 pub struct RawAddr {
@@ -247,13 +250,24 @@ pub fn peer(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
     if unsafe { libc::getpeername(fd.as_raw_fd(), (&raw mut addr.storage).cast(), &mut len) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    addr.read().ok_or_else(|| io::ErrorKind::Unsupported.into())
+    Ok(addr.read().unwrap_or((Ipv4Addr::LOCALHOST, 0).into())) // The client of a Unix socket is on this host.
+}
+
+/// Listens at a Unix socket, and replaces one that a dead process has left. The loops use only the descriptor of a listener, so
+/// the result has the type of the others.
+pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
+    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
+    if is_socket && UnixStream::connect(path).is_err_and(|why| why.kind() == io::ErrorKind::ConnectionRefused)
+    {
+        std::fs::remove_file(path)?;
+    }
+    Ok(OwnedFd::from(UnixListener::bind(path)?).into())
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Write};
-    use std::net::{TcpListener, TcpStream};
+    use std::net::TcpStream;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_doors::{Counted, Totals};
-use quorate_observe::{Counter, LoopCounters, Published, Text};
+use quorate_observe::{Counter, Kind, LoopCounters, Published, Text};
 use quorate_pipeline::edge::{Counters, Edge, Waited};
 use quorate_pipeline::lane::Depth;
 use quorate_pipeline::order::Order;
@@ -74,19 +74,20 @@ pub fn of_lanes(lanes: Vec<(String, Depth)>) -> Source {
 /// Numbers that doors show under names of their own.
 pub fn of_house(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> Counted {
     let ([_, (_, disk), (_, apply)], cluster) = (order.latencies(), order.replica().cluster());
-    let (trips, peers) = (peers.trips.took(), peers.counters());
+    let volume = order.volume();
+    let (trips, traffic, checkpoints) =
+        (peers.trips.took(), peers.trips.traffic.clone(), volume.checkpoint_times.clone());
     let totals = move || {
         let sum = |counter: fn(&Counters) -> &Counter| edges.iter().map(|edge| counter(edge).read()).sum();
         Totals {
             writes_pending: sum(|edge| &edge.writes_pending),
             writes_unknown: sum(|edge| &edge.writes_unknown),
             reads_failed: sum(|edge| &edge.reads_failed),
-            peer_bytes_in: peers.bytes_in.read(),
-            peer_bytes_out: peers.bytes_out.read(),
-            peer_links_lost: peers.links_lost.read(),
+            disk_bytes: volume.log_bytes.read(),
+            is_receiving_state: volume.is_receiving.read() == 1,
         }
     };
-    Counted { process, disk, apply, trips, cluster, totals: Box::new(totals) }
+    Counted { process, disk, apply, trips, traffic, checkpoints, cluster, totals: Box::new(totals) }
 }
 
 pub fn of_process() -> Source {
@@ -105,12 +106,47 @@ fn process(text: &mut Text) {
         .map(|field| field.parse().unwrap_or(0))
         .collect();
     let field = |nth: usize| fields.get(nth).copied().unwrap_or(0);
-    // After the process' name: state is field 1, user and system ticks are 12 and 13, resident pages 22.
+    // After the process' name: state is field 1, user and system ticks are 12 and 13, the start 20, the address space 21, and
+    // resident pages 22.
     let resident = field(22) * quorate_base::PAGE as u64;
     text.foreign("process_resident_memory_bytes", "Resident memory of the process.", resident);
     let ticks = (field(12) + field(13)) as f64 / 100.0;
-    text.foreign("process_cpu_seconds", "Processor time that the process has used.", ticks);
+    text.named(
+        Kind::Total,
+        "process_cpu_seconds_total",
+        "Processor time that the process has used.",
+        &[],
+        ticks,
+    );
+    text.foreign("process_virtual_memory_bytes", "Address space of the process.", field(21));
+    let space = rustix::process::getrlimit(rustix::process::Resource::As).current;
+    text.foreign(
+        "process_virtual_memory_max_bytes",
+        "Limit of that address space.",
+        space.unwrap_or(u64::MAX),
+    );
+    let number_after = |text: &str, name: &str| {
+        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok())
+    };
+    let boot = number_after(&read("../stat"), "btime").unwrap_or_default();
+    text.foreign(
+        "process_start_time_seconds",
+        "When the process started, since 1970.",
+        boot + field(20) as f64 / 100.0,
+    );
+    let network = read("net/netstat");
+    let mut lines = network.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
+    for (name, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
+        if let Some((_, way)) =
+            [("InOctets", "receive"), ("OutOctets", "transmit")].iter().find(|one| one.0 == name)
+        {
+            let help = "Traffic of the process' network namespace.";
+            text.named(Kind::Total, &format!("process_network_{way}_bytes_total"), help, &[], value);
+        }
+    }
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     text.foreign("process_open_fds", "Files and sockets that the process has open.", files);
     text.foreign("process_max_fds", "Limit of open files and sockets.", files_max());
+    text.foreign("os_fd_used", "The same as process_open_fds.", files);
+    text.foreign("os_fd_limit", "The same as process_max_fds.", files_max());
 }

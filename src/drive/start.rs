@@ -45,6 +45,8 @@ pub enum StartError {
     PortTaken { door: &'static str, at: SocketAddr },
     #[error("the {door} door cannot listen at {at}: {why}; pass another --{door}")]
     Listen { door: &'static str, at: SocketAddr, why: io::Error },
+    #[error("cannot listen at the socket {}: {why}; check its folder, and that no other server uses it", path.display())]
+    ListenUnix { path: std::path::PathBuf, why: io::Error },
     #[error(transparent)]
     Dir(#[from] DirError),
     #[error("{dir}: {why}")]
@@ -186,6 +188,7 @@ pub fn host(lanes: usize) -> Host {
         wall_ms: clock::wall_ms,
         random,
         stop,
+        reload: crate::reload::ask,
         probe: probes::start,
         read,
         exchange: None,
@@ -256,6 +259,17 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
         listeners.doors.push((door, listener));
         config.listen.push((door, at));
     }
+    for (door, path) in &config.listen_unix {
+        let listen = || match config.runtime {
+            Some(crate::config::Runtime::Glommio) => {
+                Err(io::Error::other("the runtime glommio has no Unix sockets"))
+            }
+            _ => crate::socket::listen_unix(path),
+        };
+        let bound = after_the_dead(listen, is_taken)
+            .map_err(|why| StartError::ListenUnix { path: path.clone(), why })?;
+        listeners.doors.push((*door, bound));
+    }
     if let Some(at) = config.admin {
         listeners.admin = bind_or_yield(config, "admin", at)?;
         config.admin = listeners.admin.is_some().then_some(at);
@@ -285,12 +299,14 @@ fn bind<T>(
     at: SocketAddr,
     open: impl Fn(SocketAddr) -> io::Result<T>,
 ) -> Result<T, StartError> {
-    let taken =
-        |bound: &io::Result<T>| bound.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse);
-    after_the_dead(|| open(at), taken).map_err(|why| match why.kind() {
+    after_the_dead(|| open(at), is_taken).map_err(|why| match why.kind() {
         io::ErrorKind::AddrInUse => StartError::PortTaken { door, at },
         _ => StartError::Listen { door, at, why },
     })
+}
+
+fn is_taken<T>(bound: &io::Result<T>) -> bool {
+    bound.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse)
 }
 
 pub fn door_name(at: Listener) -> &'static str {

@@ -28,16 +28,9 @@ struct LoopThread {
 }
 
 impl Threads {
-    /// Call before any thread is started: from here on `wait` receives TERM and INT, and `hangup` receives HUP. They do not kill
-    /// the process.
+    /// See `block_signals`.
     pub fn new(runtime: Runtime) -> Threads {
-        // SAFETY: the set is initialised by sigemptyset and only read afterwards.
-        unsafe {
-            let set = signals(&[&ENDS[..], &[libc::SIGHUP]].concat());
-            assert_eq!(libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()), 0);
-            // A closed connection is reported as an error, not by a signal.
-            libc::signal(libc::SIGPIPE, libc::SIG_IGN);
-        }
+        block_signals();
         Threads { runtime, threads: Vec::new() }
     }
 
@@ -84,6 +77,18 @@ impl Threads {
             result = result.and(ended.map_err(|why| format!("loop {name}: {why}")));
         }
         result
+    }
+}
+
+/// Call before any thread is started: from here on `Threads::wait` receives TERM and INT, and `hangup` receives HUP. They do not
+/// kill the process.
+pub fn block_signals() {
+    // SAFETY: the set is initialised by sigemptyset and only read afterwards.
+    unsafe {
+        let set = signals(&[&ENDS[..], &[libc::SIGHUP]].concat());
+        assert_eq!(libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()), 0);
+        // A closed connection is reported as an error, not by a signal.
+        libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
 }
 

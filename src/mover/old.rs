@@ -152,10 +152,18 @@ impl Hub {
             let call = self.begin(member, path, messages, token, Some(timeout));
             self.find(|| call.result()).await
         };
-        let failure = |text: &str| Err(Failure { url: self.config.servers[member].url().into(), text: text.into() });
+        let failure =
+            |text: &str| Err(Failure { url: self.config.servers[member].url().into(), text: text.into() });
         // etcd never answers a request that it has passed to a leader that died.
         let lost = async {
-            let leader = || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
+            let leader = || {
+                self.members.borrow()[member]
+                    .status
+                    .as_ref()
+                    .ok()
+                    .map(|status| status.leader)
+                    .filter(|id| *id != 0)
+            };
             let first = self.find(leader).await;
             self.until(|| leader().is_some_and(|now| now != first)).await;
             self.sleep(AFTER_ELECTION).await;

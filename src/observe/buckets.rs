@@ -13,6 +13,21 @@ pub struct Buckets {
     nanos: Counter,
 }
 
+/// The bounds double from a millisecond to 65 seconds.
+impl Default for Buckets {
+    fn default() -> Buckets {
+        const BOUNDS: &[Nanos] = &{
+            let (mut bounds, mut at) = ([Nanos(0); 17], 0);
+            while at < bounds.len() {
+                bounds[at] = Nanos(1_000_000 << at);
+                at += 1;
+            }
+            bounds
+        };
+        Buckets::new(BOUNDS)
+    }
+}
+
 impl Buckets {
     pub fn new(bounds: &'static [Nanos]) -> Buckets {
         let counts = (0..=bounds.len()).map(|_| Counter::default()).collect();

@@ -98,10 +98,20 @@ impl Text {
         labels: &[(&str, &str)],
         all: impl Iterator<Item = &'a Buckets> + Clone,
     ) {
-        let (bounds, count, sum) = Buckets::read(all);
-        if count == 0 {
-            return;
+        let read = Buckets::read(all);
+        if read.1 > 0 {
+            self.cumulative(name, help, labels, read);
         }
+    }
+
+    /// Writes a histogram from its bounds with their cumulative counts, its total count and its sum.
+    pub fn cumulative(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: &[(&str, &str)],
+        (bounds, count, sum): (Vec<(f64, u64)>, u64, f64),
+    ) {
         let (family, bucket) = (self.family(name, help, "histogram"), format!("{name}_bucket"));
         let bounds = bounds.into_iter().map(|(bound, count)| (bound.to_string(), count));
         for (bound, count) in bounds.chain([("+Inf".into(), count)]) {

@@ -255,6 +255,9 @@ impl Peers {
                 };
                 let mut inlet = std::mem::take(place);
                 let known = inlet.from;
+                known.inspect(|from| {
+                    self.trips.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64)
+                });
                 match self.take_bytes(&mut inlet, bytes) {
                     Ok(()) => {
                         if let Some(from) = inlet.from.filter(|_| known.is_none()) {
@@ -370,6 +373,16 @@ impl Peers {
         let was_up = matches!(link.state, LinkState::Up(_));
         link.greeting = None;
         self.counters.links_lost.add(u64::from(was_up));
+        self.trips.traffic[usize::from(id.0)].links_lost.add(u64::from(was_up));
+        if self.standing.last.0 == 0
+            && !link.guest
+            && self.throttle.event(now, "founder", Some(IpAddr::from([0, 0, 0, id.0]))).is_some()
+        {
+            let address = &link.address;
+            tracing::info!(
+                "waiting for node {id} at {address}; a new cluster starts once all its founding members run"
+            );
+        }
         // The first dial after a loss starts at once: if it is refused, the process is gone.
         let dial_at = if was_up { now } else { now.plus(link.pause) };
         link.pause = if was_up { REDIAL } else { Nanos((link.pause.0 * 2).min(REDIAL_MAX.0)) };
@@ -461,6 +474,7 @@ impl Peers {
                     link.outbox.clear();
                     link.in_flight = true;
                     self.counters.bytes_out.add(buffer.len() as u64);
+                    self.trips.traffic[usize::from(id.0)].bytes_out.add(buffer.len() as u64);
                     net.send(conn, buffer);
                 }
                 LinkState::Up(conn) if link.outbox.len() > OUTBOX_MAX => {
@@ -501,8 +515,10 @@ impl Peers {
             }
         }
         let (mut up, mut longest, mut behind) = (0, 0, false);
-        for link in self.links.values() {
-            up += u64::from(matches!(link.state, LinkState::Up(_)));
+        for (id, link) in &self.links {
+            let is_up = u64::from(matches!(link.state, LinkState::Up(_)));
+            self.trips.traffic[usize::from(id.0)].is_up.set(is_up);
+            up += is_up;
             longest = longest.max(link.outbox.len());
             behind |= link.in_flight && !link.outbox.is_empty();
         }

@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_observe::Counter;
+use quorate_observe::{Buckets, Counter};
 use quorate_state::table::Want;
 
 use crate::checkpoints::CheckpointCounters;
@@ -21,6 +21,11 @@ pub struct Volume {
     pub state_alone: Counter,
     pub is_alone: Counter,
     pub checkpoints: CheckpointCounters,
+    pub checkpoint_times: Arc<Buckets>,
+    /// The bytes of all batches that this process has applied.
+    pub log_bytes: Counter,
+    /// 1 while the state of a peer is being received.
+    pub is_receiving: Counter,
     /// Unlike a `Counter`, this has several writers.
     pub blocking_reads: AtomicU64,
     /// `Damage::reported` is not empty.
@@ -53,8 +58,8 @@ impl Volume {
 impl Default for Volume {
     /// Before the first measurement: no bound.
     fn default() -> Volume {
-        let [bound, taken, state, state_alone, is_alone] = Default::default();
-        let (checkpoints, blocking_reads, has_reports, damage) = Default::default();
+        let [bound, taken, state, state_alone, is_alone, log_bytes, is_receiving] = Default::default();
+        let (checkpoints, checkpoint_times, blocking_reads, has_reports, damage) = Default::default();
         let volume = Volume {
             bound,
             taken,
@@ -62,6 +67,9 @@ impl Default for Volume {
             state_alone,
             is_alone,
             checkpoints,
+            checkpoint_times,
+            log_bytes,
+            is_receiving,
             blocking_reads,
             has_reports,
             damage,

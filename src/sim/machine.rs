@@ -375,8 +375,13 @@ fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
     let config = etcd::Config { allowance, ..etcd::Config::default() };
     let etcd = Etcd::new(origin.lane(), Arc::new(config), Arc::default(), Arc::new(passwords));
     let native = Some(native::Native::default());
-    let world =
-        consul::World { stop: || {}, probe: probes::begin, wall_ms: || 0, read: |_| Err(String::new()) };
+    let world = consul::World {
+        stop: || {},
+        reload: || {},
+        probe: probes::begin,
+        wall_ms: || 0,
+        read: |_| Err(String::new()),
+    };
     let config = || consul::Config { seed: origin.0, world: Some(world), ..consul::Config::default() };
     let consul = swarm.has_consuls.then(|| consul::Consul::new(0, Arc::new(config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));

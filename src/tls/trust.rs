@@ -89,12 +89,17 @@ impl Trust {
 
     /// Verifies clients of a door. `required`: clients without a certificate are refused.
     pub fn callers(&self, required: bool, names: Names) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(Callers { judge: self.callers.clone(), required, names })
+        Arc::new(Callers {
+            judge: self.callers.clone(),
+            authorities: self.authorities.clone(),
+            required,
+            names,
+        })
     }
 
     /// Verifies dialled peers: the certificate must be valid. The peer stage checks which node it belongs to.
     pub fn dialled(&self, names: Names) -> Dialled {
-        Dialled { judge: Some(self.dialled.clone()), names }
+        Dialled { judge: Some(self.dialled.clone()), authorities: self.authorities.clone(), names }
     }
 
     /// Whether a certificate that a peer has shown has been revoked since.
@@ -151,6 +156,13 @@ fn lists(
     Ok(lists)
 }
 
+/// Whether a certificate was refused only because it is an authority's own, as `openssl req -x509` makes them. Go accepts those.
+/// That grants nothing new: the owner of the key could issue any certificate. An expired one fails with another error.
+fn is_authority_itself(authorities: &[CertificateDer<'_>], own: &CertificateDer<'_>, why: &Error) -> bool {
+    matches!(why, Error::InvalidCertificate(CertificateError::Other(_)))
+        && authorities.iter().any(|known| known == own)
+}
+
 /// A placeholder: this name is not checked.
 fn nobody() -> ServerName<'static> {
     ServerName::from(std::net::IpAddr::from([0; 4]))
@@ -160,6 +172,7 @@ fn nobody() -> ServerName<'static> {
 #[derive(Debug)]
 struct Callers {
     judge: Arc<dyn ClientCertVerifier>,
+    authorities: Vec<CertificateDer<'static>>,
     required: bool,
     names: Names,
 }
@@ -179,8 +192,10 @@ impl ClientCertVerifier for Callers {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let good = self.judge.verify_client_cert(own, between, now)?;
-        self.names.check(own).map(|()| good)
+        match self.judge.verify_client_cert(own, between, now) {
+            Err(why) if !is_authority_itself(&self.authorities, own, &why) => Err(why),
+            _ => self.names.check(own).map(|()| ClientCertVerified::assertion()),
+        }
     }
 
     fn verify_tls12_signature(
@@ -211,12 +226,13 @@ impl ClientCertVerifier for Callers {
 pub struct Dialled {
     /// `None`: every certificate is accepted.
     judge: Option<Arc<WebPkiServerVerifier>>,
+    authorities: Vec<CertificateDer<'static>>,
     names: Names,
 }
 
 impl Dialled {
     pub fn anybody() -> Dialled {
-        Dialled { judge: None, names: Names::Any }
+        Dialled { judge: None, authorities: Vec::new(), names: Names::Any }
     }
 }
 
@@ -237,6 +253,7 @@ impl ServerCertVerifier for Dialled {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
+            Err(why) if is_authority_itself(&self.authorities, own, &why) => {}
             Err(why) => return Err(why),
         }
         self.names.check(own).map(|()| ServerCertVerified::assertion())

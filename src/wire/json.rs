@@ -1,9 +1,11 @@
 //! The proto3 JSON mapping. 64-bit numbers are strings, bytes are base64, enums are names, and default values are omitted.
 
 use std::borrow::Cow;
+use std::fmt::Write;
 
 use base64::Engine;
 use base64::alphabet;
+use base64::display::Base64Display;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
@@ -243,42 +245,63 @@ pub fn check(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
 /// Go's error for a malformed message. Go varies the kind of space after the colon between builds.
 pub const NO_MESSAGE: &str = "proto: cannot parse invalid wire-format data";
 
-/// Converts a protobuf message to a JSON object.
-pub fn write(schema: &Message, message: &[u8]) -> Value {
-    let mut object = Map::new();
-    for (number, value) in fields(message) {
-        let Some(field) = schema.0.iter().find(|field| u64::from(field.number) == number) else { continue };
-        if !field.repeated {
-            object.insert(field.name.into(), write_one(field.kind, value));
-            continue;
-        }
-        let all = object.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
-        let Value::Array(all) = all else { continue };
-        match (field.kind, value) {
-            (Kind::Signed | Kind::Unsigned | Kind::Enum(_), protobuf::Value::Bytes(mut packed)) => {
-                while let Some(number) = take_varint(&mut packed) {
-                    all.push(write_one(field.kind, protobuf::Value::Number(number)));
-                }
-            }
-            _ => all.push(write_one(field.kind, value)),
-        }
-    }
-    Value::Object(object)
+/// Converts a protobuf message to the text of a JSON object, with its fields in the order of the schema.
+pub fn write(schema: &Message, message: &[u8]) -> String {
+    let mut out = String::new();
+    write_object(schema, message, &mut out);
+    out
 }
 
-fn write_one(kind: Kind, value: protobuf::Value<'_>) -> Value {
-    match kind {
-        Kind::Signed => (value.number() as i64).to_string().into(),
-        Kind::Unsigned => value.number().to_string().into(),
-        Kind::Bool => (value.number() != 0).into(),
-        Kind::Text => String::from_utf8_lossy(value.bytes()).into(),
-        Kind::Bytes => base64::engine::general_purpose::STANDARD.encode(value.bytes()).into(),
-        Kind::Enum(names) => match names.get(value.number() as usize) {
-            Some(name) => (*name).into(),
-            None => (value.number() as i64).into(),
-        },
-        Kind::Message(schema) => write(schema, value.bytes()),
+fn write_object(schema: &Message, message: &[u8], out: &mut String) {
+    out.push('{');
+    for field in schema.0 {
+        let mut values =
+            fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|found| found.1);
+        let Some(first) = values.next() else { continue };
+        out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
+        if !field.repeated {
+            write_one(field.kind, values.last().unwrap_or(first), out);
+            continue;
+        }
+        out.push('[');
+        let mut item = |value: protobuf::Value<'_>| {
+            out.push_str(if out.ends_with('[') { "" } else { "," });
+            write_one(field.kind, value, out);
+        };
+        for value in std::iter::once(first).chain(values) {
+            match (field.kind, value) {
+                (Kind::Signed | Kind::Unsigned | Kind::Enum(_), protobuf::Value::Bytes(mut packed)) => {
+                    std::iter::from_fn(|| take_varint(&mut packed))
+                        .map(protobuf::Value::Number)
+                        .for_each(&mut item);
+                }
+                _ => item(value),
+            }
+        }
+        out.push(']');
     }
+    out.push('}');
+}
+
+fn write_one(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
+    let number = value.number();
+    let written = match kind {
+        Kind::Signed => write!(out, "\"{}\"", number as i64),
+        Kind::Unsigned => write!(out, "\"{number}\""),
+        Kind::Bool => write!(out, "{}", number != 0),
+        Kind::Text => write!(out, "{}", Value::from(String::from_utf8_lossy(value.bytes()))),
+        Kind::Bytes => write!(
+            out,
+            "\"{}\"",
+            Base64Display::new(value.bytes(), &base64::engine::general_purpose::STANDARD)
+        ),
+        Kind::Enum(names) => match names.get(number as usize) {
+            Some(name) => write!(out, "\"{name}\""),
+            None => write!(out, "{}", number as i64),
+        },
+        Kind::Message(schema) => return write_object(schema, value.bytes(), out),
+    };
+    written.expect("writing to a string cannot fail");
 }
 
 /// Declares message schemas, such as `Pair { 1 key bytes, 2 count i64 }`. In `Pair one_of 3 5 { ... }`, fields 3 to 5 form a
@@ -335,13 +358,13 @@ mod tests {
         });
         let mut message = Vec::new();
         read(&OUTER, &value, &mut message).unwrap();
-        assert_eq!(write(&OUTER, &message), value);
+        assert_eq!(write(&OUTER, &message).parse::<Value>().unwrap(), value);
         let mut camel = Vec::new();
         let other = json!({
             "header": { "modRevision": -5, "key": "AP9", "kind": "SING" }, "unknown": [1, 2], "more": null
         });
         read(&OUTER, &other, &mut camel).unwrap();
-        assert_eq!(write(&OUTER, &camel), json!({ "header": { "mod_revision": "-5", "key": "AP8=" } }));
+        assert_eq!(write(&OUTER, &camel), r#"{"header":{"key":"AP8=","mod_revision":"-5"}}"#);
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub enum Event<'a, H> {
     Reset { stream: u32 },
     /// A send window may have grown: call [`Server::pump`].
     Window,
-    /// A stream was refused because of [`STREAMS_MAX`].
+    /// A stream was refused because of [`Server::streams_max`].
     Refused,
 }
 
@@ -71,6 +71,8 @@ impl From<Malformed> for Fault {
 }
 
 pub struct Server<C> {
+    /// The most open streams. Set it before the first frame.
+    pub streams_max: usize,
     decoder: Decoder,
     /// Sorted by id. A closed stream leaves a tombstone, which is removed later.
     streams: Vec<Stream<C>>,
@@ -131,6 +133,7 @@ impl<C> Stream<C> {
 impl<C> Default for Server<C> {
     fn default() -> Server<C> {
         Server {
+            streams_max: STREAMS_MAX,
             decoder: Decoder::default(),
             streams: Vec::new(),
             closed: 0,
@@ -168,7 +171,7 @@ impl<C> Server<C> {
             }
             *input = &input[known..];
             self.greeted = true;
-            let streams = (setting::MAX_CONCURRENT_STREAMS, STREAMS_MAX as u32);
+            let streams = (setting::MAX_CONCURRENT_STREAMS, self.streams_max as u32);
             put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW), streams]);
             put_window_update(out, 0, WINDOW - WINDOW_FIRST);
         }
@@ -270,7 +273,7 @@ impl<C> Server<C> {
         read.map_err(|Malformed(why)| Fault { code: error::COMPRESSION_ERROR, why: why.into() })?;
         if stream > self.newest {
             self.newest = stream;
-            if self.streams.len() - self.closed >= STREAMS_MAX {
+            if self.streams.len() - self.closed >= self.streams_max {
                 put_reset(out, stream, error::REFUSED_STREAM);
                 return Ok(Some(Event::Refused));
             }

@@ -80,7 +80,7 @@ pub fn text(rng: &mut Rng) -> bool {
         assert_eq!(json::check(&ALL, &message), Ok(()));
         let written = json::write(&ALL, &message);
         let mut again = Vec::new();
-        json::read(&ALL, &written, &mut again).expect("it was written here");
+        json::read(&ALL, &written.parse().expect("it is JSON"), &mut again).expect("it was written here");
         assert_eq!(json::write(&ALL, &again), written);
         accepted = true;
     }

@@ -39,7 +39,7 @@ use quorate_realms::catalog;
 use quorate_realms::kv::Picture;
 use quorate_realms::tree;
 use quorate_state::RealmId;
-pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Worker};
+pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Traffic, Worker};
 pub use standing::{Pulse, Standing};
 
 /// The maximum number of pending list requests per connection. At this limit the door stops reading, because each list can cost a

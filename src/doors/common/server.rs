@@ -118,6 +118,8 @@ pub struct Host {
     pub random: fn() -> u64,
     /// Ends the process as the signal TERM does.
     pub stop: fn(),
+    /// Makes it read its files again, as the signal HUP does.
+    pub reload: fn(),
     /// Starts a health probe.
     pub probe: fn(Probe),
     /// Reads a file that the configuration names.
@@ -142,6 +144,10 @@ pub struct Counted {
     pub apply: Published,
     /// Round-trip times from the leader to each member, by node.
     pub trips: Arc<[Buckets]>,
+    /// The traffic with each member, by node.
+    pub traffic: Arc<[Traffic]>,
+    /// How long this node's checkpoints have taken.
+    pub checkpoints: Arc<Buckets>,
     pub cluster: ClusterId,
     pub totals: Box<dyn Fn() -> Totals + Send + Sync>,
 }
@@ -152,10 +158,23 @@ pub struct Totals {
     pub writes_pending: u64,
     pub writes_unknown: u64,
     pub reads_failed: u64,
-    pub peer_bytes_in: u64,
-    pub peer_bytes_out: u64,
-    pub peer_links_lost: u64,
+    pub disk_bytes: u64,
+    pub is_receiving_state: bool,
 }
+
+quorate_observe::counters!(
+    /// The traffic with one other member.
+    Traffic {
+        /// 1 while the link to it is up.
+        is_up: Gauge,
+        /// Bytes from it.
+        bytes_in: Total,
+        /// Bytes to it.
+        bytes_out: Total,
+        /// Times that the link to it was lost.
+        links_lost: Total,
+    }
+);
 
 /// A response of the admin door.
 #[derive(Default)]

@@ -69,16 +69,19 @@ pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mu
 pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let mut notices = vec![Notice::Topic(Topic::Services as u8)];
     let mut index = state.changed(Topic::Services);
-    if request.has("node-meta") {
+    let is_filtered = request.param("filter").is_some_and(|text| !text.is_empty());
+    if request.has("node-meta") || is_filtered {
         notices.push(Notice::Topic(Topic::Nodes as u8));
         index = index.max(state.changed(Topic::Nodes));
     }
     ready!(reply.block_on(request, index, &notices));
     let source = Source::named(state, Place::Instances, &[]);
-    reply.list_within(request, &[], &source, (b"{", b"}"), |rows, place, _| {
+    reply.list_within(request, rows::INSTANCE, &source, (b"{", b"}"), |rows, place, _| {
         let instance = state.instance(place).filter(|(node, _)| has_meta(request, node));
-        if let Some((_, service)) =
+        if let Some((node, service)) =
             instance.filter(|(_, service)| context.can_read(On::Service, service.name))
+            // A filter can test the node's fields, so it would reveal those of nodes that the caller may not read.
+            && (!is_filtered || context.can_read(On::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(tags(&service));
         }
@@ -87,7 +90,7 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
         let next = state.table(Place::Instances).first_from(&[place, &[0]].concat());
         if next.is_none_or(|(next, _)| !next.starts_with(name)) {
             for (name, tags) in std::mem::take(rows.tags) {
-                rows.add_named(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
+                rows.add_summary(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
             }
         }
     })

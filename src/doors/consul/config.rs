@@ -54,6 +54,7 @@ pub struct Config {
 #[derive(Clone, Copy, Debug)]
 pub struct World {
     pub stop: fn(),
+    pub reload: fn(),
     pub probe: fn(Probe),
     pub wall_ms: fn() -> u64,
     pub read: fn(&Path) -> Result<Vec<u8>, String>,

@@ -107,6 +107,23 @@ impl Rows<'_> {
         self.put(Some(name), write);
     }
 
+    /// Whether the filter accepts this row, which is not added.
+    pub fn accepts(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+        let (length, count) = (self.out.len(), *self.count);
+        if self.filter.is_some() {
+            self.put(None, write);
+            self.out.truncate(length);
+        }
+        std::mem::replace(self.count, count) > count || self.filter.is_none()
+    }
+
+    /// Like `add_named`, for a row that sums up others that `accepts` has judged.
+    pub fn add_summary(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
+        let filter = self.filter.take();
+        self.put(Some(name), write);
+        self.filter = filter;
+    }
+
     fn put(&mut self, name: Option<&str>, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.out.len();
         if *self.count > 0 {

@@ -105,8 +105,13 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let world =
-            Some(World { stop: host.stop, probe: host.probe, wall_ms: host.wall_ms, read: host.read });
+        let world = Some(World {
+            stop: host.stop,
+            reload: host.reload,
+            probe: host.probe,
+            wall_ms: host.wall_ms,
+            read: host.read,
+        });
         let mut config = Config { seed: (host.random)(), world, ..config.clone() };
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());

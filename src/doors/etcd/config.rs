@@ -8,6 +8,7 @@ use quorate_door::exchange::Exchange;
 use quorate_realms::kv::ops::Allowance;
 
 use crate::jwt::{Jwt, Options as TokenOptions};
+use crate::state::users::IdleTokens;
 
 /// The number of this door. It must differ from that of every other door.
 pub const DOOR: u32 = 2;
@@ -45,6 +46,10 @@ pub struct Config {
     pub tokens: Option<TokenOptions>,
     /// The signer and verifier built from `tokens`.
     pub jwt: Option<Arc<Jwt>>,
+    /// With `None`, simple tokens last for a day.
+    pub idle_tokens: Option<Arc<IdleTokens>>,
+    /// The most concurrent calls on a connection.
+    pub streams_max: usize,
     /// The bcrypt cost. Each increment doubles the time of a hash.
     pub password_cost: u32,
     /// The maximum number of connections from one address, or 0 for no limit.
@@ -65,6 +70,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// A simple token ends when it has not been used for this long.
+    pub fn set_token_ttl(&mut self, ttl: Nanos) {
+        self.idle_tokens = Some(Arc::new(IdleTokens::new(ttl)));
+    }
+
     pub(crate) fn peer_scheme(&self) -> &'static str {
         if self.peers_in_tls { "https" } else { "http" }
     }
@@ -92,6 +102,8 @@ impl Default for Config {
             secret: [7; 32],
             tokens: None,
             jwt: None,
+            idle_tokens: None,
+            streams_max: quorate_wire::server::STREAMS_MAX,
             password_cost: 10, // etcd's default: about 50 ms for a hash.
             per_address_max: 0,
             has_v2: false,

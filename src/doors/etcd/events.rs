@@ -40,6 +40,7 @@ impl Session {
             }
             let http1 = (!is_grpc).then(Http1::default);
             self.conn = Some(Box::new(Connection::new(http1, door.counts.clone())));
+            self.conn().server.streams_max = door.config.streams_max;
         }
         if self.conn().http1.is_some() {
             return self.on_http1(door, cx, bytes);

@@ -13,6 +13,7 @@ use crate::codec::calls::{Method, Request};
 use crate::codec::grpc::{self, code, refusal};
 use crate::codec::http1::{BODY_MAX, Front, HttpRequest, cors_headers};
 use crate::codec::probes::Probe;
+use crate::codec::records::{Header, member_id};
 use crate::codec::schema;
 use crate::config::{CALLS_CLEAR, VERSION, minor};
 use crate::metrics::Scrape;
@@ -30,7 +31,22 @@ fn no_page() -> Route {
     Route::Immediate(404, TEXT, "404 page not found\n".into())
 }
 
-fn find_route(verb: &str, target: &str) -> Route {
+/// The part of etcd's `/debug/vars` that applies here.
+fn variables(cx: &Cx<'_>) -> String {
+    let (standing, header) = (cx.standing(), Header::of(cx.standing()));
+    let state = if standing.leader == Some(standing.me) { "StateLeader" } else { "StateFollower" };
+    let leader = standing.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
+    let status = json!({
+        "id": format!("{:x}", header.member),
+        "term": header.term,
+        "lead": format!("{leader:x}"),
+        "raftState": state,
+        "applied": cx.applied().0,
+    });
+    json!({ "raft.status": status }).to_string()
+}
+
+fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let error = |status, code: u8, text: &str| {
         Route::Immediate(status, JSON, json!({ "code": code, "message": text }).to_string())
@@ -54,6 +70,7 @@ fn find_route(verb: &str, target: &str) -> Route {
             let text = json!({ "etcdserver": VERSION, "etcdcluster": minor, "storage": minor });
             Some(Route::Immediate(200, JSON, text.to_string()))
         }
+        "/debug/vars" => Some(Route::Immediate(200, JSON, variables(cx))),
         "/metrics" => Some(Route::Metrics),
         _ => Probe::of(path, query).map(Route::Probe),
     };
@@ -136,7 +153,7 @@ impl Session {
         let is_clear = self.at == CALLS_CLEAR;
         let route = match (
             host.filter(|host| is_clear && !door.config.allows_host(host)),
-            find_route(&verb, &target),
+            find_route(cx, &verb, &target),
         ) {
             (Some(host), _) => Route::Immediate(421, TEXT, unknown_host(host_of(&host))),
             (None, Route::Call { .. }) if !self.has_calls() => no_page(),

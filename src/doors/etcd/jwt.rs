@@ -13,7 +13,8 @@ use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
+use rustls::server::ParsedCertificate;
 use rustls::sign::SigningKey;
 use serde_json::{Value, json};
 
@@ -148,9 +149,13 @@ impl Jwt {
         let private = private.transpose()?;
         let own = private.as_ref().and_then(|key| bits(&key.public_key()?));
         let given = public.map(|pem| {
-            let info = SubjectPublicKeyInfoDer::from_pem_slice(pem);
+            let of_certificate = || {
+                let certificate = CertificateDer::from_pem_slice(pem).ok()?;
+                Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
+            };
+            let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(of_certificate);
             let info =
-                info.map_err(|why| format!("pub-key cannot be read: {why}; expected BEGIN PUBLIC KEY"))?;
+                info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
             bits(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
         });
         let public = match (own, given.transpose()?) {

@@ -170,7 +170,7 @@ impl Session {
             return;
         }
         let conn = self.conn();
-        conn.counts.received.add(message.len() as u64);
+        conn.counts.on_request(method, message.len());
         cx.user = conn.server.call(stream).map_or(0, |call| call.user);
         if let Err(refused) = self.execute(door, cx, stream, method, message) {
             self.fail(door, cx, stream, &refused);
@@ -230,7 +230,18 @@ impl Session {
                 if door.config.jwt.is_some() && jwt::claims(&token).is_some_and(is_old) {
                     return self.refuse(cx, stream, &AUTH_OLD);
                 }
-                door.tokens.insert(token, user, cx.now);
+                // The reply for a simple token has its age in place of the revision.
+                let idle =
+                    door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
+                if idle.is_some_and(|idle| !idle.renew(&token, Nanos(revision), cx.now)) {
+                    return self.refuse(cx, stream, &Status::BadToken.into());
+                }
+                door.tokens.insert(
+                    token,
+                    user,
+                    cx.now,
+                    idle.map_or(USER_CACHE_TTL, |idle| idle.cached_for()),
+                );
             }
             (_, Some(by)) => (by.user, by.until) = (user, cx.now.plus(USER_CACHE_TTL)),
             _ => {}

@@ -28,7 +28,7 @@ pub enum Job {
 }
 
 /// Writes the node-wide metrics, to which a single lane has no access.
-pub type Page = Box<dyn Fn(&mut Text) + Send + Sync>;
+pub type Page = Box<dyn Fn(&mut Text, &Scrape) + Send + Sync>;
 
 /// A job's result: the new hash, the verified hash or the page. `None` if the job failed or the password was wrong.
 pub type Hash = Option<Vec<u8>>;
@@ -117,7 +117,7 @@ impl Passwords {
             Job::Page(scrape) => {
                 let mut text = Text::default();
                 scrape.write(&mut text);
-                self.page.get().into_iter().for_each(|page| page(&mut text));
+                self.page.get().into_iter().for_each(|page| page(&mut text, &scrape));
                 Some(text.finish().into_bytes())
             }
         };

@@ -17,6 +17,8 @@ pub const JSON: &str = "application/json";
 impl Session {
     /// Sends one response message.
     pub(crate) fn send_message(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
+        let conn = self.conn();
+        conn.server.call(stream).into_iter().for_each(|call| conn.counts.on_response(call.method));
         if self.conn().web.contains_key(&stream) {
             let mut message = Vec::new();
             write(&mut message);
@@ -86,8 +88,10 @@ impl Session {
     }
 
     pub(crate) fn answer_probe(&mut self, cx: &mut Cx<'_>, stream: u32, alarms: Option<&[&str]>) {
-        let Some(Web { route: Route::Probe(probe), .. }) = self.conn().web.get(&stream) else { return };
-        let (status, kind, text) = probe.answer(alarms, cx.standing());
+        let conn = self.conn();
+        let Some(Web { route: Route::Probe(probe), .. }) = conn.web.get(&stream) else { return };
+        let count = |page, check, has_passed| conn.counts.on_probe(page, check, has_passed);
+        let (status, kind, text) = probe.answer(alarms, cx.standing(), count);
         self.answer(cx, stream, status, kind, &text);
     }
 
@@ -115,7 +119,7 @@ impl Session {
         if !std::mem::replace(begun, true) {
             self.put_head(cx, stream, 200, JSON, None);
         }
-        self.put_part(cx, stream, format!("{}\n", json!({ "result": value })).as_bytes());
+        self.put_part(cx, stream, format!("{{\"result\":{value}}}\n").as_bytes());
     }
 
     /// Ends a successful gateway call.
@@ -123,7 +127,7 @@ impl Session {
         match self.conn().web.get_mut(&stream) {
             Some(Web { route: Route::Call { begun: true, .. }, .. }) => self.put_end(cx, stream),
             Some(Web { route: Route::Call { response, .. }, .. }) => {
-                let text = response.take().map_or_else(String::new, |response| response.to_string());
+                let text = response.take().unwrap_or_default();
                 self.answer(cx, stream, 200, JSON, &text);
             }
             _ => {}

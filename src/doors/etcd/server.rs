@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use quorate_base::keys::{BadConfig, Listen, Size, bad, per_address};
 use quorate_base::{Origin, keys};
 use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Seen, Worker};
+use quorate_realms::kv::activity::Activity;
 use quorate_realms::kv::ops::{Allowance, Keep};
 
 use crate::config::{CALLS, Config};
@@ -104,6 +105,8 @@ pub struct Server {
     passwords: Arc<Passwords>,
     /// The counters of each lane.
     counts: Mutex<Vec<Arc<Counts>>>,
+    /// The realm's counts, and the revision of its users.
+    activity: Arc<Mutex<(Activity, u64)>>,
 }
 
 impl quorate_door::Server for Server {
@@ -142,8 +145,8 @@ impl quorate_door::Server for Server {
             .iter_mut()
             .for_each(|word| *word = (host.random)().to_le_bytes());
         let passwords = Passwords::new(config.password_cost, host.lanes);
-        let (addresses, counts) = Default::default();
-        Ok(Server { config: Arc::new(config), addresses, passwords: Arc::new(passwords), counts })
+        let (addresses, counts, activity) = Default::default();
+        Ok(Server { config: Arc::new(config), addresses, passwords: Arc::new(passwords), counts, activity })
     }
 
     fn lane(&self, origin: Origin) -> Etcd {
@@ -154,6 +157,10 @@ impl quorate_door::Server for Server {
     }
 
     fn see(&self, seen: &Seen<'_>) {
+        if self.config.url.is_some() {
+            let kv = seen.machine.kv();
+            *self.activity.lock().expect("the lock is not poisoned") = (*kv.activity(), kv.auth_revision());
+        }
         if let Some(exchange) = &self.config.exchange {
             exchange.see(seen);
         }
@@ -162,10 +169,13 @@ impl quorate_door::Server for Server {
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
     fn count(&self, node: &Arc<Counted>) {
         let (node, lanes) = (node.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
-        self.passwords.show(Box::new(move |text| {
+        let activity = self.activity.clone();
+        self.passwords.show(Box::new(move |text, scrape| {
+            let (activity, auth_revision) = *activity.lock().expect("the lock is not poisoned");
+            metrics::write_activity(text, &activity, auth_revision);
             (node.process)(text);
             metrics::write(text, &lanes);
-            metrics::write_node(text, &node);
+            metrics::write_node(text, &node, scrape);
         }));
     }
 

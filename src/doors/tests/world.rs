@@ -110,7 +110,7 @@ impl World {
         let etcd = Etcd::new(0, Arc::new(plan), Arc::default(), passwords.clone());
         let counts = [etcd.counts()];
         let shown = counts[0].clone();
-        passwords.show(Box::new(move |text| metrics::write(text, &counts)));
+        passwords.show(Box::new(move |text, _| metrics::write(text, &counts)));
         let native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
         let consul = Some(consul::Consul::new(0, consul.into()));
         let consul_dns = Some(crate::consul::dns::door());

@@ -245,6 +245,7 @@ impl Apply {
         let (volume, away) = (&self.setup.volume, self.machine.away());
         self.paging.is_on = away > 0 || self.checkpointer.is_tight();
         volume.checkpoints.missing_leaves.set(away);
+        volume.is_receiving.set(self.transfers.is_receiving().into());
         volume.checkpoints.memory_used_bytes.set((self.setup.limits.used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
         if volume.checkpoints.damaged_leaves.read() != self.paging.mending.count() {

@@ -167,6 +167,7 @@ impl Checkpointer {
     /// A batch of this length was applied.
     pub fn on_batch(&mut self, now: Nanos, length: u64, machine: &Machine) {
         self.log_bytes += length;
+        self.setup.volume.log_bytes.add(length);
         if self.is_tight || self.log_bytes - self.weighed_at >= self.setup.limits.allowance / LOOKS {
             self.weighed_at = self.log_bytes;
             self.is_frequent = self.pays_off(now, machine) || self.is_pressed();
@@ -316,6 +317,7 @@ impl Checkpointer {
             (Some(root.clone()), self.log_bytes, self.newest.max(base.index));
         self.has_failed = false;
         self.counters().completed.add(1);
+        self.setup.volume.checkpoint_times.record(now.since(self.since));
         if self.ledger.damaged() > 0 && !self.is_wanted {
             (self.is_wanted, self.not_before) = (true, self.retry_at(now));
         }

@@ -195,7 +195,7 @@ impl Order {
             outbox: Vec::new(),
             only_commit_notices: false,
             announced: Announced::new(replica.commit()),
-            timings: Timings::default(),
+            timings: Timings::new(replica.log().last()),
             throttle: Throttle::default(),
             check_at: Nanos(0),
             halted: None,

@@ -11,9 +11,15 @@ pub struct Timings {
     disk: Spans,
     apply: Spans,
     traces: Traces,
+    /// The end of the log at the start. A replay queues many batches at once, so their waits say nothing about the disk.
+    replayed: Index,
 }
 
 impl Timings {
+    pub fn new(replayed: Index) -> Timings {
+        Timings { replayed, ..Timings::default() }
+    }
+
     pub fn on_appended(&mut self, now: Nanos, batch: &Batch, leads: bool) {
         let &BatchHead { index, epoch, wall_ms, count, length, .. } = batch.head();
         let trace =
@@ -44,7 +50,9 @@ impl Timings {
 
     /// The batch was sent to the apply stage.
     pub fn on_fed(&mut self, now: Nanos, index: Index) {
-        self.apply.begin(index.0, now);
+        if index > self.replayed {
+            self.apply.begin(index.0, now);
+        }
     }
 
     pub fn on_applied(&mut self, now: Nanos, upto: Index) {

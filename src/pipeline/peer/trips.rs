@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use quorate_base::{Epoch, Nanos, NodeId};
+use quorate_doors::Traffic;
 use quorate_observe::Buckets;
 use quorate_replica::{Append, Msg};
 
@@ -24,6 +25,8 @@ pub struct Trips {
     /// By node: the epoch and the number of the probe that is not answered yet, and when it was sent.
     out: Vec<Option<(Epoch, u64, Nanos)>>,
     took: Arc<[Buckets]>,
+    /// By node. Any thread may read it.
+    pub traffic: Arc<[Traffic]>,
 }
 
 impl Default for Trips {
@@ -32,6 +35,7 @@ impl Default for Trips {
         Trips {
             now: Nanos(0),
             out: all.clone().map(|_| None).collect(),
+            traffic: all.clone().map(|_| Traffic::default()).collect(),
             took: all.map(|_| Buckets::new(BOUNDS)).collect(),
         }
     }

@@ -318,14 +318,15 @@ impl Auth {
         format!("{body}.{digits}").into_bytes()
     }
 
-    fn resolve(&self, token: &[u8], now: Nanos) -> Option<u32> {
+    /// Returns the user and the age of the token.
+    fn resolve(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
         let text = std::str::from_utf8(token).ok()?;
         let (user, rest) = text.split_once('.')?;
         let (time, _) = rest.split_once('.')?;
         let user = u32::from_str_radix(user, 16).ok()?;
         let time = Nanos(u64::from_str_radix(time, 16).ok()?);
         let is_good = self.token(user, time) == token && now.since(time) < TOKEN_LIFE;
-        (is_good && self.rights.contains_key(&user)).then_some(user)
+        (is_good && self.rights.contains_key(&user)).then_some((user, now.since(time)))
     }
 }
 
@@ -506,8 +507,9 @@ impl Kv {
             }
             Act::Resolve { token } => {
                 if auth.is_on() {
-                    let user = auth.resolve(&token, now).ok_or(Status::BadToken)?;
+                    let (user, age) = auth.resolve(&token, now).ok_or(Status::BadToken)?;
                     out.extend_from_slice(&user.to_le_bytes());
+                    out.extend_from_slice(&age.0.to_le_bytes());
                 } else {
                     out.extend_from_slice(&[0; 4]);
                 }

@@ -103,6 +103,7 @@ impl Kv {
             if ttl_s > 0 {
                 Term { ttl_s, renewed: now }.put(lease, &mut self.store.tables[LEASES]);
                 self.start_timer(lease, ttl_s, now);
+                self.store.activity.leases_renewed += 1;
             }
         }
         if let Some((start, _)) = run.open.pop() {
@@ -160,6 +161,7 @@ impl Kv {
         let lease = if lease == 0 { self.next_lease() } else { lease };
         Term { ttl_s, renewed: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
         self.timers.set(lease, span(if planted::is(Bug::LeaseAsAsked) { asked } else { ttl_s }), now);
+        self.store.activity.on_grant(ttl_s);
         Ok((lease, ttl_s))
     }
 
@@ -179,6 +181,7 @@ impl Kv {
     pub(super) fn end_lease(&mut self, lease: u64) {
         self.store.tables[LEASES].remove(&lease.to_be_bytes());
         self.timers.remove(lease);
+        self.store.activity.leases_ended += 1;
     }
 
     pub(super) fn attach(&mut self, key: &[u8], before: u64, lease: u64) {

@@ -96,6 +96,15 @@ impl Maintain {
     }
 }
 
+impl super::Picture {
+    /// The minor version of etcd to which a downgrade is announced.
+    pub fn downgrade(&self) -> Option<u64> {
+        Maintenance::rebuild(&self.store.tables[META])
+            .map(|found| found.downgrade)
+            .filter(|minor| *minor != 0)
+    }
+}
+
 impl Maintenance {
     /// Decodes the record from a loaded table.
     pub fn rebuild(table: &Table) -> Option<Maintenance> {

@@ -4,6 +4,7 @@
 //! Every transaction that changes a key increments the revision. All versions of a key are kept until compaction (see `store`). A
 //! read at a revision sees the newest version at or below it. `ops` defines the requests and the layout of replies.
 
+pub mod activity;
 mod ageing;
 mod auth;
 mod bounce;
@@ -213,7 +214,9 @@ impl Kv {
     fn free(&mut self, deletions: usize, weight: u64) {
         if self.freeing {
             let below = self.freeable();
+            let before = self.store.freed;
             self.freeing = !self.store.free(deletions, weight, below);
+            self.store.activity.freed += self.store.freed - before;
         }
     }
 

@@ -67,6 +67,7 @@ pub struct Store {
     record: Vec<u8>,
     /// The bytes that writes have copied. They count against the turn's budget.
     pub moved: usize,
+    pub activity: super::activity::Activity,
 }
 
 /// One stored version of a key, in a record of `KEYS` or in a trail entry.
@@ -236,26 +237,14 @@ impl Store {
             past_bytes: 0,
             record: Vec::new(),
             moved: 0,
+            activity: Default::default(),
         }
     }
 
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
-        let Store { revision, compacted, freed, live, live_bytes, past_bytes, .. } = *self;
         let (tables, trail) = (self.tables.each_ref().map(Table::view), self.trail.view());
-        Store {
-            tables,
-            trail,
-            deleted: self.deleted.view(),
-            revision,
-            compacted,
-            freed,
-            live,
-            live_bytes,
-            past_bytes,
-            record: Vec::new(),
-            moved: 0,
-        }
+        Store { tables, trail, deleted: self.deleted.view(), record: Vec::new(), moved: 0, ..*self }
     }
 
     /// Bytes that compaction could free: former records, deletions, and the log of changes.
@@ -335,6 +324,8 @@ impl Store {
         self.past_bytes += noted;
         self.moved += noted as usize + self.record.len();
         self.live += u64::from(before.is_none());
+        self.activity.puts += 1;
+        self.activity.put_bytes += (key.len() + value.len()) as u64;
         self.live_bytes = self.live_bytes + (key.len() + self.record.len()) as u64 - size as u64;
         before
     }
@@ -345,6 +336,7 @@ impl Store {
         let version = Some(opened(record).1).filter(Version::lives)?;
         let before = Before { lease: version.lease(), change: self.trail.end() };
         self.live -= 1;
+        self.activity.deletions += 1;
         self.live_bytes -= (key.len() + record.len()) as u64;
         let noted = note(&mut self.trail, revision, key, true, Some(record));
         self.past_bytes += noted;

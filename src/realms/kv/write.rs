@@ -80,6 +80,7 @@ impl Kv {
         let mut run = match self.run.take() {
             Some(run) => run,
             None if self.lease_ttl(lease).is_some() => {
+                self.store.activity.leases_expired += 1;
                 Run { plan: vec![Item::Revoke { lease }], since: self.store.revision, ..Run::default() }
             }
             None => {

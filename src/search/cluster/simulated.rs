@@ -191,8 +191,17 @@ impl Simulated {
         });
         let exchange = mover.as_ref().map(|(exchange, _)| exchange.clone());
         configs.etcd.exchange.clone_from(&exchange);
-        let host =
-            Host { lanes: 1, now, wall_ms: || WALL_MS, random, stop, probe: drop, read: read_file, exchange };
+        let host = Host {
+            lanes: 1,
+            now,
+            wall_ms: || WALL_MS,
+            random,
+            stop,
+            reload: || (),
+            probe: drop,
+            read: read_file,
+            exchange,
+        };
         let servers = Servers::open(&configs, &places, &host)?;
         // A server hashes passwords in a thread. Here `turn` does it, at the lowest cost.
         let passwords = Arc::new(Passwords::new(4, 1));

@@ -75,8 +75,13 @@ impl Protocol {
 
 pub fn doors(origin: Origin, is_guarded: bool) -> Doors {
     // Probes of health checks start, but never finish.
-    let world =
-        consul::World { stop: || (), probe: drop, wall_ms: || 0, read: |_| Err("there are no files".into()) };
+    let world = consul::World {
+        stop: || (),
+        reload: || (),
+        probe: drop,
+        wall_ms: || 0,
+        read: |_| Err("there are no files".into()),
+    };
     let mut catalog = consul::Config { world: Some(world), ..consul::Config::default() };
     if is_guarded {
         catalog.guard = "allow".parse().expect("a valid policy");

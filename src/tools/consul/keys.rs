@@ -82,6 +82,7 @@ pub const KEYS: &[Key] = &[
     switches("acl.enabled", "", |s, v| switch(v, &mut s.has_acl)),
     sets("acl.default_policy", "", |s, v| text(v, &mut s.policy)),
     sets("acl.tokens.initial_management", "", |s, v| text(v, &mut s.management)),
+    sets("acl.tokens.master", "", |s, v| text(v, &mut s.management)),
     sets("acl.tokens.default", "", |s, v| text(v, &mut s.token)),
     switches("dns_config.only_passing", "", |s, v| switch(v, &mut s.only_passing)),
     switches("dns_config.enable_truncate", "", |s, v| switch(v, &mut s.truncates)),

@@ -49,9 +49,17 @@ pub fn run(args: &[String]) -> Result<(), String> {
         tracing::warn!("{warning}");
     }
     settle(&mut plan)?;
-    register::begin(plan.at, plan.definitions);
+    let (registrar, flags) = (register::begin(plan.at, plan.definitions), flags.to_vec());
+    let reload = move || match self::plan(&flags) {
+        Ok(plan) => registrar
+            .send(plan.definitions)
+            .map_err(|_| "there is no HTTP port to register services".to_owned()),
+        Err(Stop::Refused(why)) => Err(why),
+        Err(Stop::Help) => Ok(()),
+    };
     let data = plan.config.data.clone();
-    let ended = drive::serve(plan.config, None).map_err(|why| why.to_string());
+    let ended = drive::serve_with(plan.config, None, Some(drive::Reloader::new(Vec::new(), reload)))
+        .map_err(|why| why.to_string());
     if plan.forgets {
         let _ = std::fs::remove_dir_all(data);
     }

@@ -1,7 +1,11 @@
-//! Registers the services and checks in agent files through the HTTP API, once the server answers.
+//! Keeps the services and checks of agent files registered, through the HTTP API.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use quorate_wire::response::read_to_close;
@@ -10,46 +14,106 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(500);
 
+#[derive(Debug, PartialEq)]
+pub enum Place {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
 /// A request that registers a service or a check.
+#[derive(PartialEq)]
 pub struct Definition {
     pub path: &'static str,
     pub token: String,
     pub body: Value,
 }
 
-/// Starts a thread that ends when all are registered.
-pub fn begin(at: Option<SocketAddr>, all: Vec<Definition>) {
-    let Some(at) = at.filter(|_| !all.is_empty()) else { return };
-    std::thread::spawn(move || all.iter().for_each(|definition| register(at, definition)));
+impl Definition {
+    fn id(&self) -> &str {
+        let field = |wanted: &str| {
+            let (_, value) =
+                self.body.as_object()?.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
+            value.as_str().filter(|text| !text.is_empty())
+        };
+        field("id").or_else(|| field("name")).unwrap_or_default()
+    }
 }
 
-fn register(at: SocketAddr, definition: &Definition) {
-    let shown = |name: &str| definition.body[name].as_str().map(str::to_owned);
-    let name = shown("name").or_else(|| shown("Name")).unwrap_or_default();
+/// Starts a thread that registers these definitions once the server answers. Each list that it is sent replaces the last one.
+pub fn begin(at: Option<Place>, first: Vec<Definition>) -> mpsc::Sender<Vec<Definition>> {
+    let (sender, lists) = mpsc::channel();
+    let keep = move |at: Place| {
+        let (mut registered, mut next) = (Vec::new(), Some(first));
+        while let Some(wanted) = next {
+            registered = replace(&at, &registered, wanted);
+            next = lists.recv().ok().map(|list| lists.try_iter().last().unwrap_or(list));
+        }
+    };
+    if let Some(at) = at {
+        quorate_drive::block_signals(); // Otherwise a SIGHUP that reaches this thread would end the process.
+        std::thread::spawn(move || keep(at));
+    }
+    sender
+}
+
+/// Returns the definitions that are in force afterwards. Those that are unchanged keep the status of their checks.
+fn replace(at: &Place, old: &[Definition], mut new: Vec<Definition>) -> Vec<Definition> {
+    let is_same = |one: &Definition, other: &Definition| (one.path, one.id()) == (other.path, other.id());
+    for gone in old.iter().rev().filter(|one| !new.iter().any(|other| is_same(one, other))) {
+        let id: String = gone.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
+        send(at, &format!("{}/{id}", gone.path.replace("register", "deregister")), gone, "deregistered");
+    }
+    new.retain(|one| {
+        let path = format!("{}?replace-existing-checks=true", one.path);
+        old.contains(one)
+            || send(at, if old.is_empty() { one.path } else { &path }, one, "registered")
+            || old.iter().any(|other| is_same(one, other))
+    });
+    new
+}
+
+/// Repeats the request until the server has a leader. Returns whether it has succeeded.
+fn send(at: &Place, path: &str, definition: &Definition, effect: &str) -> bool {
     loop {
-        match put(at, definition) {
-            Ok((200, _)) => return tracing::info!("{name} is registered"),
+        match put(at, path, definition) {
+            Ok((200, _)) => {
+                tracing::info!("{} is {effect}", definition.id());
+                return true;
+            }
             // The server has no leader yet, or does not listen yet.
             Ok((500, why)) if why.contains("No cluster leader") => {}
             Err(_) => {}
-            Ok((status, why)) => return tracing::error!("{name} is not registered: {status}: {why}"),
+            Ok((status, why)) => {
+                tracing::error!("{} is not {effect}: {status}: {why}", definition.id());
+                return false;
+            }
         }
         std::thread::sleep(AGAIN);
     }
 }
 
-fn put(mut at: SocketAddr, definition: &Definition) -> io::Result<(u16, String)> {
-    if at.ip().is_unspecified() {
-        let own: IpAddr = if at.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-        at.set_ip(own);
+fn connect(at: &Place) -> io::Result<TcpStream> {
+    match *at {
+        Place::Unix(ref path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
+        Place::Tcp(mut at) => {
+            if at.ip().is_unspecified() {
+                let own: IpAddr =
+                    if at.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+                at.set_ip(own);
+            }
+            TcpStream::connect_timeout(&at, PATIENCE)
+        }
     }
-    let mut stream = TcpStream::connect_timeout(&at, PATIENCE)?;
+}
+
+fn put(at: &Place, path: &str, Definition { token, body, .. }: &Definition) -> io::Result<(u16, String)> {
+    let mut stream = connect(at)?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    let Definition { path, token, body } = definition;
     let body = body.to_string();
     let length = body.len();
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
-    let head = format!("PUT {path} HTTP/1.1\r\nHost: {at}\r\n{token}Connection: close\r\n");
+    let host = if let Place::Tcp(at) = at { at.to_string() } else { "localhost".into() };
+    let head = format!("PUT {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n");
     stream.write_all(format!("{head}Content-Length: {length}\r\n\r\n{body}").as_bytes())?;
     let mut bytes = Vec::new();
     stream.take(64 << 10).read_to_end(&mut bytes)?;

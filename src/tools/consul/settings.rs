@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use quorate_base::keys::{Listen, per_address};
 use quorate_base::span;
 use quorate_base::sum::hash128;
-use quorate_doors::consul::IN_TLS;
+use quorate_doors::consul::{IN_TLS, LISTENER};
 use quorate_doors::native;
 use quorate_drive::config::{self, ByHost, Clients, Config};
 use serde_json::Value;
 
-use super::register::Definition;
+use super::register::{Definition, Place};
 use super::tls::Tls;
 
 /// The values as given; empty or `None` if left out.
@@ -202,7 +202,7 @@ impl Settings {
 pub struct Plan {
     pub config: Config,
     /// The address for Consul's clients.
-    pub at: Option<SocketAddr>,
+    pub at: Option<Place>,
     pub definitions: Vec<Definition>,
     /// The data directory is removed when the process ends.
     pub forgets: bool,
@@ -247,14 +247,22 @@ impl Settings {
                  authenticate the servers with -peer-secret"
             ));
         }
-        let (http, dns) = (self.place(&self.http_at, self.http)?, self.place(&self.dns_at, self.dns)?);
-        let https = self.place(&self.https_at, self.https)?.at();
+        let socket = self.http_at.strip_prefix("unix://").filter(|_| self.http > 0).map(PathBuf::from);
+        let http = if socket.is_some() { Listen::Off } else { self.place(&self.http_at, self.http)? };
+        let (dns, mut warnings) = (self.place(&self.dns_at, self.dns)?, Vec::new());
+        let mut https = self.place(&self.https_at, self.https)?.at();
+        // Consul starts in this case, and fails every handshake.
+        if let Some(at) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
+            warnings.push(format!(
+                "ports.https: nothing listens at {at}, because tls.defaults.cert_file is missing"
+            ));
+        }
         // A server uses one certificate for all its ports.
         let by_host = match https {
             Some(_) if !has_own_tls => Some(ByHost { clients: Some(self.tls.paths()?), ..ByHost::default() }),
             _ => None,
         };
-        if http == Listen::Off && !self.definitions.is_empty() {
+        if http == Listen::Off && socket.is_none() && !self.definitions.is_empty() {
             return Err(
                 "ports.http: this port is needed to register the services and checks of agent files; enable it".into()
             );
@@ -296,6 +304,7 @@ impl Settings {
         // Doors that were not requested do not listen: several Consul servers may run on one host.
         config.listen.retain(|(by, _)| has_native || *by != native::LISTENER);
         config.admin = config.admin.filter(|_| has_admin);
+        config.listen_unix.extend(socket.clone().map(|path| (LISTENER, path)));
         if by_host.is_some() {
             config.listen.extend(https.map(|at| (IN_TLS, at)));
             config.by_host = by_host;
@@ -307,7 +316,6 @@ impl Settings {
         });
         // Services come first, since a check may refer to one.
         self.definitions.sort_by_key(|one| !one.path.contains("service"));
-        let mut warnings = Vec::new();
         let in_clear = http.at().filter(|at| !at.ip().is_loopback() && !self.has_acl);
         let by_anybody =
             https.filter(|at| !at.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
@@ -317,7 +325,13 @@ impl Settings {
         if self.has_acl {
             config.doors.consul.secrets.management = self.management;
         }
-        Ok(Plan { config, at: http.at(), definitions: self.definitions, forgets, warnings })
+        Ok(Plan {
+            config,
+            at: socket.map(Place::Unix).or(http.at().map(Place::Tcp)),
+            definitions: self.definitions,
+            forgets,
+            warnings,
+        })
     }
 }
 
@@ -357,7 +371,11 @@ mod tests {
             colour = "red"
         "#;
         let plan = plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-        assert_eq!(plan.at, Some("127.0.0.1:7".parse().unwrap()), "a flag counts more than a file");
+        assert_eq!(
+            plan.at,
+            Some(Place::Tcp("127.0.0.1:7".parse().unwrap())),
+            "a flag counts more than a file"
+        );
         assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
         assert_eq!((plan.config.log, &plan.config.data), (tracing::Level::ERROR, &PathBuf::from("/d")));
         let consul = &plan.config.doors.consul;
@@ -413,7 +431,7 @@ mod tests {
             (&["-server", "-data-dir=d", "-bootstrap-expect=3"], "", "-members"),
             (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
             (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
-            (&["-dev", "-https-port=8501"], "", "tls.defaults.cert_file is missing"),
+            (&["-dev", "-https-port=8501"], "key_file = \"k\"", "tls.defaults.cert_file is missing"),
             (
                 &["-dev", "-https-port=1"],
                 "cert_file = \"c\", key_file = \"k\", verify_incoming = true",
@@ -432,6 +450,6 @@ mod tests {
             assert!(why.contains(remedy), "{flags:?} {file}: {why}");
         }
         let dev = plan(&["-dev", "-ui"], "").unwrap();
-        assert!(dev.forgets && dev.at == Some("127.0.0.1:8500".parse().unwrap()));
+        assert!(dev.forgets && dev.at == Some(Place::Tcp("127.0.0.1:8500".parse().unwrap())));
     }
 }

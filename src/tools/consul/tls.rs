@@ -59,6 +59,10 @@ impl Tls {
         self.https.verifies.or(self.usual.verifies).unwrap_or(false)
     }
 
+    pub fn has_certificate(&self) -> bool {
+        [&self.https, &self.usual].iter().any(|part| !part.cert.is_empty() || !part.key.is_empty())
+    }
+
     /// The certificate files for HTTPS.
     pub fn paths(&self) -> Result<Paths, String> {
         let file = |name, of: fn(&Part) -> &String| {

@@ -89,7 +89,7 @@ pub const FLAGS: &[Flag] = &[
     idle("backend-batch-limit"),
     lacks("max-txn-ops", "128", "a transaction may have 128 operations"),
     lacks("max-request-bytes", "1572864", "a request may have 1.5 MiB"),
-    idle("max-concurrent-streams"),
+    sets("max-concurrent-streams", |s, v| s.number(v, |s| &mut s.streams_max)),
     idle("grpc-keepalive-min-time"),
     idle("grpc-keepalive-interval"),
     idle("grpc-keepalive-timeout"),
@@ -183,7 +183,7 @@ pub const FLAGS: &[Flag] = &[
     // Authentication.
     sets("auth-token", |s, v| s.some(v, |s| &mut s.keys.doors.etcd.etcd_auth_token)),
     lacks("bcrypt-cost", "10", "it is 10"),
-    lacks("auth-token-ttl", "300", "it is 300 seconds"),
+    sets("auth-token-ttl", |s, v| s.number(v, |s| &mut s.token_ttl_s)),
     // Monitoring and logs.
     idle_switch("enable-pprof"),
     idle("metrics"),
@@ -234,11 +234,7 @@ pub const FLAGS: &[Flag] = &[
     idle_switch("txn-mode-write-with-shared-buffer"),
     idle_switch("stop-grpc-service-on-defrag"),
     switches("enable-v2", |s, v| s.switch(v, |s| &mut s.has_v2)),
-    refused_switch(
-        "force-new-cluster",
-        "it may lose acknowledged writes; create a cluster from a snapshot (`etcdctl snapshot save`, then `quorate import \
-         etcd`), or bring a majority back",
-    ),
+    switches("force-new-cluster", |s, v| s.switch(v, |s| &mut s.forces)),
     refused_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
     // Additional to etcd's.
     sets("quorate-config", |s, v| s.path(v, |s| &mut s.more)),

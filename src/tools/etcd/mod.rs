@@ -6,8 +6,12 @@
 //! | `flags` | the table: what each flag sets |
 //! | `settings`, `urls` | converts them into a configuration |
 //! | `join` | finds the cluster of a node without data |
+//! | `force` | `--force-new-cluster` |
+//! | `gateway` | the commands `gateway` and `grpc-proxy` |
 
 mod flags;
+mod force;
+mod gateway;
 mod join;
 mod raw_settings;
 mod self_signed;
@@ -27,6 +31,11 @@ use crate::tools::serve;
 const USAGE: i32 = 2;
 
 pub fn run(args: &[String]) -> Result<(), String> {
+    if let Some((command, rest)) =
+        args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
+    {
+        return gateway::run(command, rest);
+    }
     drive::use_huge_pages();
     let mut plan = match plan(args) {
         Ok(plan) => plan,
@@ -108,8 +117,9 @@ fn set(raw: RawSettings) -> Result<(Settings, Vec<String>), String> {
 /// Makes sure that the data directory belongs to this node. Formats an empty one, unless members object.
 fn settle(plan: &mut Plan) -> Result<(), String> {
     let data = plan.config.data.clone();
+    force::complete(&data)?;
     if serve::has_owner(&mut plan.config)? {
-        return Ok(());
+        return if plan.forces { force::run(plan) } else { Ok(()) };
     }
     if data.join("member/wal").exists() || data.join("member/snap").exists() {
         return Err(was_etcds(plan));

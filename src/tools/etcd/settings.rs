@@ -57,6 +57,9 @@ pub struct Settings {
     pub retention: String,
     pub keeps_revisions: bool,
     pub has_v2: bool,
+    pub token_ttl_s: Option<u64>,
+    pub streams_max: Option<u64>,
+    pub forces: bool,
     /// Settings that are also keys of `quorate serve`.
     pub keys: config::Args,
     /// A file with more such keys.
@@ -88,6 +91,9 @@ impl Default for Settings {
             retention: "0".into(),
             keeps_revisions: false,
             has_v2: false,
+            token_ttl_s: None,
+            streams_max: None,
+            forces: false,
             keys: config::Args::default(),
             more: None,
         }
@@ -157,6 +163,8 @@ pub struct Plan {
     /// The node joins an existing cluster. These are the URLs of the other members.
     pub joins: bool,
     pub others: Vec<Url>,
+    /// See `force`.
+    pub forces: bool,
     /// The URL at which members dial this node. It identifies the node in the list of members.
     pub own: Url,
     /// Certificates to make unless they exist: the files, the hosts and the validity in years.
@@ -165,7 +173,7 @@ pub struct Plan {
 }
 
 fn default(urls: Option<Vec<Url>>, port: u16) -> Vec<Url> {
-    urls.unwrap_or_else(|| vec![Url { is_tls: false, place: format!("localhost:{port}") }])
+    urls.unwrap_or_else(|| vec![Url { is_tls: false, is_unix: false, place: format!("localhost:{port}") }])
 }
 
 impl Files {
@@ -254,12 +262,23 @@ impl Settings {
         let mut clients = default(self.listen_clients, 2379);
         clients.extend(self.listen_http.unwrap_or_default());
         let metrics = self.listen_metrics.unwrap_or_default();
-        let mut listen = Vec::new();
-        for url in &clients {
-            listen.push((if url.is_tls { etcd::CALLS } else { etcd::CALLS_CLEAR }, url.bind()?));
+        let (mut listen, mut unix) = (Vec::new(), Vec::new());
+        for (urls, doors) in
+            [(&clients, [etcd::CALLS_CLEAR, etcd::CALLS]), (&metrics, [etcd::PAGES_CLEAR, etcd::PAGES])]
+        {
+            for url in urls {
+                match (doors[usize::from(url.is_tls)], url.is_unix) {
+                    (door, true) => unix.push((door, url.place.clone().into())),
+                    (door, false) => listen.push((door, url.bind()?)),
+                }
+            }
         }
-        for url in &metrics {
-            listen.push((if url.is_tls { etcd::PAGES } else { etcd::PAGES_CLEAR }, url.bind()?));
+        if let Some(url) =
+            peers.iter().chain(founders.iter().flat_map(|founder| &founder.1)).find(|url| url.is_unix)
+        {
+            return Err(format!(
+                "{url}: members cannot use Unix sockets among each other; use http or https"
+            ));
         }
         for url in &peers {
             listen.push((Listener::PEERS, url.bind()?));
@@ -311,6 +330,14 @@ impl Settings {
         // Doors that were not requested do not listen: several etcd servers may run on one host.
         config.listen.retain(|(by, _)| has_native || *by != native::LISTENER);
         config.listen.extend(listen);
+        config.listen_unix = unix;
+        let ttl_s = self.token_ttl_s.filter(|ttl_s| *ttl_s > 0).unwrap_or(300);
+        config.doors.etcd.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
+        let streams = &mut config.doors.etcd.streams_max;
+        *streams = self
+            .streams_max
+            .filter(|most| *most > 0)
+            .map_or(*streams, |most| most.min(*streams as u64) as usize);
         config.admin = config.admin.filter(|_| has_admin);
         config.by_host = (by_host.clients.is_some() || by_host.peers.is_some()).then_some(by_host);
         config.doors.etcd.url =
@@ -323,7 +350,7 @@ impl Settings {
         config.doors.etcd.progress = self.progress.unwrap_or(config.doors.etcd.progress);
         let others = founders.iter().enumerate().filter(|(at, _)| *at != place);
         let others = others.flat_map(|(_, (_, urls))| urls.clone()).collect();
-        Ok(Plan { config, joins: self.joins, others, own, made, warnings })
+        Ok(Plan { config, joins: self.joins, forces: self.forces, others, own, made, warnings })
     }
 }
 

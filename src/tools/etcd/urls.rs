@@ -8,13 +8,15 @@ use quorate_base::host_of;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
     pub is_tls: bool,
-    /// HOST:PORT, with an IPv6 address in brackets.
+    pub is_unix: bool,
+    /// HOST:PORT, with an IPv6 address in brackets; or the path of a Unix socket.
     pub place: String,
 }
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", if self.is_tls { "https" } else { "http" }, self.place)
+        let scheme = if self.is_unix { "unix" } else { "http" };
+        write!(f, "{scheme}{}://{}", if self.is_tls { "s" } else { "" }, self.place)
     }
 }
 
@@ -26,10 +28,10 @@ impl std::str::FromStr for Url {
         let is_tls = match scheme {
             "http" => false,
             "https" => true,
-            "unix" | "unixs" => {
-                return Err(format!("{text}: Unix sockets are not supported; use http or https"));
+            "unix" | "unixs" if !place.is_empty() => {
+                return Ok(Url { is_tls: scheme == "unixs", is_unix: true, place: place.to_owned() });
             }
-            _ => return Err(format!("{text}: its scheme is neither http nor https")),
+            _ => return Err(format!("{text}: its scheme is none of http, https, unix and unixs")),
         };
         let place = place.strip_suffix('/').unwrap_or(place);
         let is_whole = place.rsplit_once(':').is_some_and(|(host, port)| {
@@ -38,7 +40,7 @@ impl std::str::FromStr for Url {
         if !is_whole {
             return Err(format!("{text} is not of the form http://HOST:PORT"));
         }
-        Ok(Url { is_tls, place: place.to_owned() })
+        Ok(Url { is_tls, is_unix: false, place: place.to_owned() })
     }
 }
 
@@ -106,7 +108,7 @@ mod tests {
         let named: Url = "http://localhost:1".parse().unwrap();
         assert_eq!(named.bind(), Ok("127.0.0.1:1".parse().unwrap()));
         assert!("http://a.example:1".parse::<Url>().unwrap().bind().unwrap_err().contains("expected IP"));
-        for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://a:1", "http://a:1/b", "http://a:x"] {
+        for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
             assert!(bad.parse::<Url>().is_err(), "{bad}");
         }
     }

@@ -6,10 +6,12 @@ mod replay;
 mod save;
 mod standalone;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use quorate_base::ClusterId;
 use quorate_drive as drive;
 use quorate_drive::config;
+pub use replay::replay_all;
 pub use save::publish;
 pub use standalone::load;
 
@@ -70,14 +72,18 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Replay(args) => replay::run(&args),
         Action::Restore { file, config, keys } => {
             let config = super::serve::checked(config.as_deref(), *keys, config::Args::default())?;
-            let most = config.memory.unwrap_or_else(drive::budget::default) / 2;
-            let (mut standalone, checked, machine, _) = standalone::read(&file, most)?;
-            let newest = machine.core().newest_life();
-            drop(machine);
-            let cluster =
-                drive::format_over(&config, &checked, newest, &mut standalone).map_err(|e| e.to_string())?;
+            let cluster = restore(&file, &config)?;
             println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
             Ok(())
         }
     }
+}
+
+/// Makes the data directory of a founding member from a snapshot.
+pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId, String> {
+    let most = config.memory.unwrap_or_else(drive::budget::default) / 2;
+    let (mut standalone, checked, machine, _) = standalone::read(file, most)?;
+    let newest = machine.core().newest_life();
+    drop(machine);
+    drive::format_over(config, &checked, newest, &mut standalone).map_err(|e| e.to_string())
 }

@@ -52,6 +52,11 @@ fn until(text: &str) -> Result<Until, String> {
         .ok_or_else(|| "neither a batch's number nor a time such as 2026-12-31T14:03:00Z".into())
 }
 
+/// Writes the state at the end of a data directory's log to a file.
+pub fn replay_all(data: &Path, to: &Path) -> Result<(), String> {
+    run(&Args { file: None, log: data.into(), until: None, to: to.into() })
+}
+
 pub fn run(args: &Args) -> Result<(), String> {
     let of = |path: &Path, why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     if args.to.exists() {

@@ -159,8 +159,9 @@ pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     Ok(Progress::Done)
 }
 
-/// Does nothing, because the server has no configuration to reload.
-pub fn reload(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+/// Begins a reload. The server's log has its result.
+pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
+    context.config.world.inspect(|world| (world.reload)());
     Ok(Progress::Done)
 }
 

@@ -9,8 +9,8 @@ pub struct Probe {
     /// The alarms to ignore.
     left_out: Vec<String>,
     is_verbose: bool,
-    /// Whether this is `/health`, which responds in JSON.
-    is_health: bool,
+    /// `health`, which responds in JSON, `livez` or `readyz`.
+    page: &'static str,
 }
 
 const LOCAL: &str = "serializable_read";
@@ -30,11 +30,11 @@ impl Probe {
         if path == "/health" {
             let check = if values("serializable").first() == Some(&"true") { LOCAL } else { LINEAR };
             let left_out = values("exclude").into_iter().map(str::to_owned).collect();
-            return Some(Probe { checks: vec![check], left_out, is_verbose: false, is_health: true });
+            return Some(Probe { checks: vec![check], left_out, is_verbose: false, page: "health" });
         }
-        let (all, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
-            (Some(rest), _) => (LIVE, rest),
-            (_, Some(rest)) => (READY, rest),
+        let (page, all, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
+            (Some(rest), _) => ("livez", LIVE, rest),
+            (_, Some(rest)) => ("readyz", READY, rest),
             _ => return None,
         };
         let left_out = values("exclude");
@@ -43,7 +43,7 @@ impl Probe {
             _ => vec![*all.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
         };
         let is_verbose = !values("verbose").is_empty();
-        Some(Probe { checks, left_out: Vec::new(), is_verbose, is_health: false })
+        Some(Probe { checks, left_out: Vec::new(), is_verbose, page })
     }
 
     /// Whether the probe needs a read that a quorum confirms.
@@ -52,16 +52,23 @@ impl Probe {
     }
 
     /// Returns the status, content type and body. `alarms` holds the active alarms, or is `None` if the read failed.
-    pub fn answer(&self, alarms: Option<&[&str]>, standing: &Standing) -> (u16, &'static str, String) {
+    /// `count` gets the page, the name and the result of each check.
+    pub fn answer(
+        &self,
+        alarms: Option<&[&str]>,
+        standing: &Standing,
+        count: impl Fn(&'static str, &'static str, bool),
+    ) -> (u16, &'static str, String) {
         let is_read = alarms.is_some();
         let alarms = alarms.unwrap_or_default();
-        if self.is_health {
+        if self.page == "health" {
             let counts = |name: &&&str| !self.left_out.iter().any(|out| out == **name);
             let why = match alarms.iter().find(counts) {
                 _ if !is_read => "RAFT NO LEADER".to_owned(),
                 Some(name) => format!("ALARM {name}"),
                 None => String::new(),
             };
+            count(self.page, "", why.is_empty());
             let status = if why.is_empty() { 200 } else { 503 };
             let text = format!(r#"{{"health":"{}","reason":"{why}"}}"#, why.is_empty());
             return (status, "application/json", text);
@@ -77,6 +84,7 @@ impl Probe {
             Some(why) => format!("[-]{name} failed: {why}\n"),
             None => format!("[+]{name} ok\n"),
         };
+        self.checks.iter().for_each(|name| count(self.page, name, failed(name).is_none()));
         let lines: String = self.checks.iter().map(line).collect();
         let is_well = self.checks.iter().all(|name| failed(name).is_none());
         let text = match (is_well, self.is_verbose) {
@@ -94,7 +102,8 @@ mod tests {
 
     fn probe(target: &str, is_read: bool) -> Option<(u16, String)> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (status, _, text) = Probe::of(path, query)?.answer(is_read.then_some(&[]), &Standing::default());
+        let (status, _, text) =
+            Probe::of(path, query)?.answer(is_read.then_some(&[]), &Standing::default(), |_, _, _| {});
         Some((status, text))
     }
 

@@ -352,7 +352,7 @@ impl Session {
         }
         let (key, end, options) = range::parse(&message)?;
         let pass = match (method, options.is_in_order() && !self.conn().web.contains_key(&stream)) {
-            (Method::RangeStream, _) => Pass::Stream,
+            (Method::RangeStream, _) if options.is_in_order() => Pass::Stream,
             (_, true) => Pass::Measure,
             (_, false) => Pass::Gather,
         };

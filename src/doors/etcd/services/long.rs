@@ -8,6 +8,7 @@ use quorate_door::Cx;
 use quorate_door::watch::UNREAD_MAX;
 use quorate_wire::protobuf::put_message;
 
+use crate::codec::calls::Method;
 use crate::codec::grpc::{code, refusal};
 use crate::codec::records::Header;
 use crate::state::call::Phase;
@@ -101,10 +102,17 @@ impl Session {
         let revision = long.revision;
         if !in_order {
             // The response is built in one step. Sorted ranges are usually small.
-            self.respond(cx, stream, |out| {
+            let is_stream =
+                self.conn().server.call(stream).is_some_and(|call| call.method == Method::RangeStream);
+            let response = |out: &mut Vec<u8>| {
                 header.put(out, revision);
                 options.put(out, &long.gathered, long.count);
-            });
+            };
+            self.respond(
+                cx,
+                stream,
+                |out| if is_stream { put_message(out, 1, response) } else { response(out) },
+            );
             return true;
         }
         let (mut head, mut tail) = (Vec::new(), Vec::new());
@@ -116,6 +124,7 @@ impl Session {
             self.refuse(cx, stream, &refusal(code::RESOURCE_EXHAUSTED, text));
             return true;
         }
+        self.conn().counts.on_response(Method::Range);
         self.send_data(cx, stream, |out| {
             out.push(0);
             out.extend_from_slice(&(length as u32).to_be_bytes());

@@ -11,7 +11,7 @@ use crate::codec::calls::Method;
 use crate::codec::grpc::{code, refusal};
 use crate::codec::records::Header;
 use crate::state::call::Phase;
-use crate::state::history_scan::{Export, HistoryPass, HistoryScan, STORAGE, compacted};
+use crate::state::history_scan::{Export, HistoryPass, HistoryScan, compacted};
 use crate::state::session::Session;
 
 /// The maximum number of changes that one turn visits.
@@ -119,7 +119,9 @@ impl Session {
         if !is_last {
             let ready = writer.out().len() / PIECE * PIECE;
             let pieces: Vec<u8> = writer.out().drain(..ready).collect();
-            pieces.chunks(PIECE).for_each(|piece| self.send_piece(cx, stream, piece, &mut left));
+            pieces
+                .chunks(PIECE)
+                .for_each(|piece| self.send_piece(cx, stream, piece, &mut left, &export.storage));
             work.pass = HistoryPass::Write(export, writer, left);
             return false;
         }
@@ -127,8 +129,9 @@ impl Session {
         match writer.finish() {
             Ok(rest) => {
                 let (rest, sum) = rest.split_at(rest.len().saturating_sub(SUM));
-                rest.chunks(PIECE).for_each(|piece| self.send_piece(cx, stream, piece, &mut left));
-                self.send_piece(cx, stream, sum, &mut left);
+                rest.chunks(PIECE)
+                    .for_each(|piece| self.send_piece(cx, stream, piece, &mut left, &export.storage));
+                self.send_piece(cx, stream, sum, &mut left, &export.storage);
                 self.end(cx, stream);
             }
             Err(why) => self.refuse(cx, stream, &refusal(code::INTERNAL, why.to_string())),
@@ -136,12 +139,12 @@ impl Session {
         true
     }
 
-    fn send_piece(&mut self, cx: &mut Cx<'_>, stream: u32, piece: &[u8], left: &mut u64) {
+    fn send_piece(&mut self, cx: &mut Cx<'_>, stream: u32, piece: &[u8], left: &mut u64, storage: &str) {
         *left = left.saturating_sub(piece.len() as u64);
         self.send_message(cx, stream, |out| {
             put_number(out, 2, *left);
             put_bytes(out, 3, piece);
-            put_bytes(out, 4, STORAGE.as_bytes());
+            put_bytes(out, 4, storage.as_bytes());
         });
     }
 

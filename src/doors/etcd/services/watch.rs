@@ -252,7 +252,8 @@ impl Session {
         if watch.is_internal {
             return self.wake_recipe(cx, stream);
         }
-        let mut rest = events.peekable();
+        let mut count = 0;
+        let mut rest = events.inspect(|_| count += 1).peekable();
         while rest.peek().is_some() {
             self.send_message(cx, stream, |out| {
                 put_response(out, &header, revision, id, |out| {
@@ -269,6 +270,7 @@ impl Session {
                 });
             });
         }
+        self.conn().counts.events.add(count);
     }
 }
 

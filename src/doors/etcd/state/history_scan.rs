@@ -12,8 +12,10 @@ use crate::codec::cluster;
 use crate::codec::grpc::Refusal;
 use crate::config::minor;
 
-/// The storage version of exported snapshots.
-pub const STORAGE: &str = "3.6.0";
+/// The storage version of a snapshot. An older etcd starts on it only if a downgrade was announced.
+pub fn storage(picture: &Picture) -> String {
+    picture.downgrade().map_or_else(minor, |minor| format!("3.{minor}.0"))
+}
 
 /// A hash or snapshot in progress: a walk over the retained history.
 pub struct HistoryScan {
@@ -37,6 +39,7 @@ pub struct Export {
     pub after: Vec<(&'static str, Vec<Pair>)>,
     /// Whether the writer has reached the key bucket.
     pub begun: bool,
+    pub storage: String,
 }
 
 impl HistoryScan {
@@ -87,9 +90,9 @@ impl Export {
             term: standing.epoch.0.max(1),
             finished_compact: compacted(picture),
             scheduled_compact: compacted(picture),
-            storage_version: STORAGE.to_owned(),
+            storage_version: storage(picture),
         };
-        let versions = records::Cluster { version: minor(), downgrade: None };
+        let versions = records::Cluster { version: storage(picture), downgrade: None };
         let mut leases: Vec<Pair> = picture
             .all_leases()
             .map(|(id, ttl)| records::Lease { id, ttl, remaining_ttl: 0 }.encode())
@@ -112,6 +115,7 @@ impl Export {
                 (records::META, meta.encode()),
             ],
             begun: false,
+            storage: storage(picture),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Cached results of authentication.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use quorate_base::{Identity, Nanos};
 
@@ -19,11 +20,46 @@ impl TokenCache {
         self.0.get(token).filter(|(_, until)| now < *until).map(|(user, _)| *user)
     }
 
-    pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos) {
+    pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
         if self.0.len() >= CACHED_MAX {
             self.0.clear();
         }
-        self.0.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { USER_CACHE_TTL })));
+        self.0.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
+    }
+}
+
+/// Ends simple tokens that were not used on this node for some time. As in etcd, each member decides that for itself.
+#[derive(Debug)]
+pub struct IdleTokens {
+    ttl: Nanos,
+    /// When each token ends. The lanes look here only when their caches miss.
+    ends: Mutex<BTreeMap<Vec<u8>, Nanos>>,
+}
+
+impl IdleTokens {
+    pub fn new(ttl: Nanos) -> IdleTokens {
+        IdleTokens { ttl, ends: Mutex::default() }
+    }
+
+    /// How long a lane may accept a token without a renewal.
+    pub fn cached_for(&self) -> Nanos {
+        USER_CACHE_TTL.min(Nanos(self.ttl.0 / 4))
+    }
+
+    /// Notes a use of a token that was issued `age` ago. Returns false if it has ended.
+    pub fn renew(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
+        let mut ends = self.ends.lock().expect("the lock is not poisoned");
+        let is_valid = age < self.ttl || ends.get(token).is_some_and(|end| now < *end);
+        if is_valid {
+            if ends.len() >= CACHED_MAX {
+                // The owners of forgotten tokens log in again.
+                let mut times: Vec<Nanos> = ends.values().copied().collect();
+                let median = *times.select_nth_unstable(CACHED_MAX / 2).1;
+                ends.retain(|_, end| *end > median);
+            }
+            ends.insert(token.to_vec(), now.plus(self.ttl).plus(self.cached_for()));
+        }
+        is_valid
     }
 }
 

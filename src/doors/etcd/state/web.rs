@@ -2,7 +2,6 @@
 
 use quorate_base::ConnId;
 use quorate_realms::v2::ops::flag;
-use serde_json::Value;
 
 use crate::codec::probes::Probe;
 use crate::codec::schema::Call;
@@ -28,7 +27,7 @@ pub enum Route {
     /// The metrics page, rendered after a read of the totals.
     Metrics,
     /// A gateway call. `begun` is set once the headers are sent. `response` holds a unary response until the call ends.
-    Call { call: Call, begun: bool, response: Option<Value> },
+    Call { call: Call, begun: bool, response: Option<String> },
     /// A request of the v2 API.
     V2(Box<V2>),
 }

@@ -30,6 +30,7 @@ pub fn config() -> quorate_doors::consul::Config {
     let probe = |probe| PROBES.with_borrow_mut(|all| all.push(probe));
     quorate_doors::consul::Config {
         world: Some(quorate_doors::consul::World {
+            reload: || (),
             stop: || {},
             probe,
             wall_ms: || 0,

@@ -132,7 +132,10 @@ fn a_browser_watches_by_websocket() {
         "{agreed}"
     );
     let created = ask(&mut w, conn, &text(r#"{"create_request":{"key":"aw=="}}"#));
-    assert!(created.contains(r#"{"result":{"created":true"#) && created.ends_with('}'), "{created}");
+    assert!(
+        created.contains(r#"{"result":{"header":{"#) && created.ends_with(r#""created":true}}"#),
+        "{created}"
+    );
     ask(&mut w, other, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
     assert!(ask(&mut w, conn, b"").contains(r#""value":"dg==""#));
     assert_eq!(watches(&mut w), 1);

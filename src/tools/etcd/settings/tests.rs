@@ -88,7 +88,7 @@ fn invalid_or_unsafe_settings_are_refused_by_name() {
         (&["--initial-cluster-state=odd"], "neither new nor existing"),
         (&["--heartbeat-interval=x"], "not a number"),
         (&["--unsafe-no-fsync"], "--unsafe-no-fsync is refused"),
-        (&["--force-new-cluster=true"], "quorate import etcd"),
+        (&["--listen-peer-urls=unix://a:1"], "cannot use Unix sockets"),
         (&["--discovery-srv=example"], "--initial-cluster"),
         (&["--self-signed-cert-validity=0"], "not a number of years"),
     ] {

@@ -55,6 +55,7 @@ func scenarios() []scenario {
 		{name: "compare", limit: usual, run: compare},
 		{name: "detach", limit: usual, run: detach},
 		{name: "import", limit: usual, run: importRunning},
+		{name: "metrics", limit: usual, run: metrics},
 		{name: "figures-speed", limit: usual + 5**window, run: speed, onRequest: true},
 		{name: "figures-loading", limit: 3 * usual, run: loading, onRequest: true},
 		{name: "kubernetes", limit: 2 * usual, run: kubernetes, onRequest: true},
