@@ -150,13 +150,17 @@ impl Picture {
         let back = bounds.flags & flag::DESCEND != 0;
         self.slice(|store| {
             let keys = &store.tables[KEYS];
+            let mut spared = 0;
             if keys.away() > 0 && !end.is_empty() {
-                keys.borrow_range(
-                    Span { from: key, end: Some(end).filter(|end| *end != [0]), back },
-                    keys.visits(*visits),
-                );
+                let span = Span { from: key, end: Some(end).filter(|end| *end != [0]), back };
+                spared =
+                    keys.affordable(span, keys.visits(*visits)).map_or(0, |most| visits.saturating_sub(most));
+                *visits -= spared;
+                keys.borrow_range(span, keys.visits(*visits));
             }
-            store.scan_either((key, end), back, bounds.revision, visits, look)
+            let next = store.scan_either((key, end), back, bounds.revision, visits, look);
+            *visits += spared;
+            next
         })
     }
 }

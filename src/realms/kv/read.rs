@@ -39,13 +39,15 @@ pub(super) struct Gather {
     count: u64,
     records: u32,
     more: bool,
+    /// Visits that only the count may use, and not the scan.
+    reserved: usize,
 }
 
 impl Gather {
     pub fn begin(out: &mut Vec<u8>) -> Gather {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
-        Gather { start, count: 0, records: 0, more: false }
+        Gather { start, count: 0, records: 0, more: false, reserved: 0 }
     }
 
     /// Adds one slice of the range, continuing at `from`. Returns the next continuation key, and whether the reply is full.
@@ -64,7 +66,7 @@ impl Gather {
         let expected = if limit > 0 { limit } else { PAGE };
         let counts = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
         // `full` is where the reply filled up. From `rest` on, keys are only counted.
-        let (mut full, mut rest) = (None, None);
+        let (mut full, mut rest, reserved) = (None, None, self.reserved);
         let each = |key: &[u8], version: Version<'_>| {
             if !self.passes(want, &version) {
                 self.count += 1;
@@ -99,7 +101,9 @@ impl Gather {
             true
         };
         let range = part(want.key.as_slice(), want.end.as_slice(), back, from);
+        *visits -= reserved;
         let mut next = store.scan_either(range, back, at, visits, each);
+        *visits += reserved;
         if let Some(rest) = rest {
             let range = part(range.0, range.1, back, Some(&rest));
             let counted = store.count(range, back, at, visits);
@@ -208,6 +212,7 @@ impl Kv {
         want.check()?;
         let at = self.readable(want.revision.to_native())?;
         let mut gather = Gather::begin(out);
+        gather.reserved = visits.saturating_sub(self.visits_of(want));
         let (next, _) = gather.slice(&self.store, want, None, at, visits, out);
         gather.finish(want, next, self.store.revision, out);
         Ok(())

@@ -142,6 +142,17 @@ impl Wanting<'_> {
 }
 
 impl Kv {
+    /// The records that a query for a range may visit. They are fewer if they are large, because all must fit in memory at once.
+    pub(super) fn visits_of(&self, range: &ArchivedRange) -> usize {
+        if range.end.is_empty() || range.sort != ArchivedSort::Key {
+            return VISITS;
+        }
+        let (limit, back) = (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
+        let records = if limit > 0 && !range.filters() { VISITS.min(limit + 1) } else { VISITS };
+        let span = Span { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), back };
+        self.store.tables[KEYS].affordable(span, records).map_or(VISITS, |most| most.min(VISITS))
+    }
+
     pub(super) fn want_command(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
         // A permission check may look at the keys of a lease.
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: !self.auth.is_on() };
@@ -178,6 +189,7 @@ impl Kv {
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: false };
         match Query::open(query.strip_prefix(&[ops::PICTURE]).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
+                wanting.left = self.visits_of(range);
                 wanting.read(range, None);
                 return range.end.is_empty() && query[0] != ops::PICTURE;
             }

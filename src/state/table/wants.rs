@@ -10,6 +10,9 @@ use super::leaf::{Away, Leaf, Want, Wants};
 /// The records that one slice of a scan may visit if each of them may cost a blocking read.
 const VISITS_AWAY: usize = 32;
 
+/// The bytes of leaves that one slice of a scan may bring into memory.
+const BYTES_AWAY: usize = 2 << 20;
+
 /// The keys from `from` to `end`, both included.
 #[derive(Clone, Copy)]
 pub struct Span<'a> {
@@ -83,6 +86,22 @@ impl Table {
             Node::Inner(inner) => visit(inner, span, &mut each),
         };
         seen.unwrap_or(0)
+    }
+
+    /// If the first `records` records of a scan are large, returns how many of them one slice should visit. Like `visits`, this
+    /// is only for queries.
+    pub fn affordable(&self, span: Span<'_>, records: usize) -> Option<usize> {
+        let (mut bytes, mut count) = (0, 0);
+        if self.away() > 0 {
+            self.leaves(span, records, |leaf| {
+                count += if bytes < BYTES_AWAY { leaf.records() } else { 0 };
+                bytes += match leaf {
+                    Leaf::Here(resident) => resident.page.len(),
+                    Leaf::Away(away) => away.home.len as usize,
+                };
+            });
+        }
+        (bytes > BYTES_AWAY).then_some(count.max(2))
     }
 
     /// Limits the visits of one slice of a scan that has not named its leaves, so that its thread stays responsive. The result

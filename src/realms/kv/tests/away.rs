@@ -50,11 +50,15 @@ fn key(n: u64) -> Vec<u8> {
 
 impl Started {
     fn new() -> Started {
+        Started::with(KEYS_COUNT, 1_100)
+    }
+
+    fn with(count: u64, bytes: usize) -> Started {
         let mut kv = Kv::new();
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
         let put =
-            |n| Op::Put(Put { key: key(n), value: vec![1; 1_100], lease: n % 2 * LEASE, ..Put::default() });
-        for op in [grant].into_iter().chain((0..KEYS_COUNT).map(put)) {
+            |n| Op::Put(Put { key: key(n), value: vec![1; bytes], lease: n % 2 * LEASE, ..Put::default() });
+        for op in [grant].into_iter().chain((0..count).map(put)) {
             apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
         }
         let (mut keys, mut ledger) = (Keys(&mut kv), Ledger::new(STRIP));
@@ -69,7 +73,7 @@ impl Started {
         let (stream, mut hand) = (Arc::new(Stream(stream)) as Arc<dyn Fetch>, Hand::default());
         ledger.shelve(&mut keys, &stream);
         (0..2).for_each(|_| while !ledger.evict(&mut hand, &mut keys) {});
-        assert_eq!(kv.store.tables[KEYS].away(), KEYS_COUNT);
+        assert_eq!(kv.store.tables[KEYS].away(), count);
         Started { kv, stream }
     }
 
@@ -166,4 +170,22 @@ fn a_picture_is_read_in_short_slices_and_keeps_no_leaf() {
         .walk(&mut walk, &mut { VISITS }, |past| seen += u64::from(picture.is_newest(past, u64::MAX)))
     {}
     assert_eq!((seen, picture.store.tables[KEYS].loans()), (2 * KEYS_COUNT, 0));
+}
+
+#[test]
+fn a_slice_of_large_values_brings_few_of_them_into_memory() {
+    let mut node = Started::with(40, 1 << 20);
+    let (picture, bounds) = (node.kv.picture(), ops::Bounds { revision: u64::MAX, ..Default::default() });
+    let mut seen = 0;
+    picture.scan((&[], &[0]), &bounds, &mut picture.visits(VISITS), |_, _| (seen += 1, true).1);
+    assert_eq!(seen, 2);
+    for flags in [0, flag::KEYS_ONLY, flag::COUNT_ONLY, flag::DESCEND | flag::KEYS_ONLY] {
+        let query = Query::Range(Range { key: key(0), end: vec![0], flags, ..Range::default() }).encode();
+        node.turn(
+            "a range",
+            |kv, wants| _ = kv.query_wants(&query, wants),
+            |kv| kv.read(&query, &mut Vec::new()),
+        );
+    }
+    assert!(node.kv.store.tables[KEYS].away() >= 30);
 }
