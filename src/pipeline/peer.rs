@@ -436,6 +436,7 @@ impl Peers {
                 PeerIn::Members { others, own, roll, keys } => {
                     self.address = own;
                     self.know(roll, keys);
+                    self.end_impostors(net);
                     self.meet(now, others, net);
                 }
                 PeerIn::Leave => {

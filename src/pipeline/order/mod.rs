@@ -279,6 +279,7 @@ impl Order {
         self.carry_out(now);
         self.feed_apply(now);
         self.maintain(now);
+        self.announce_members(); // The peer stage must have new keys before the next caller comes.
         self.timings.on_committed(now, self.replica.commit());
         let publish = self.timings.publish(now);
         self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());

@@ -17,6 +17,8 @@ use super::{GUESTS_MAX, INCARNATIONS_MAX, PeerOut, Peers, members};
 #[derive(Debug, Default)]
 pub struct Inlet {
     pub from: Option<MemberId>,
+    /// The key that the caller has proved to have.
+    pub key: Option<Fingerprint>,
     pub address: Option<IpAddr>,
     /// The identity in its certificate; `None`: the connection is not encrypted.
     pub by: Option<Arc<Identity>>,
@@ -39,6 +41,10 @@ impl Inlet {
             net.send(conn, std::mem::take(&mut self.reply));
         }
     }
+}
+
+fn is_impostor(keys: &[(MemberId, Fingerprint)], from: MemberId, key: Option<Fingerprint>) -> bool {
+    keys.iter().any(|(member, known)| *member == from && Some(*known) != key)
 }
 
 impl Peers {
@@ -73,7 +79,7 @@ impl Peers {
                 let Some((mut hello, key)) = self.take_hello(inlet, input)? else { return Ok(()) };
                 hello.address = hello.address.map(|said| members::reached_at(said, inlet.address));
                 self.admit(&hello, key)?;
-                inlet.from = Some(hello.from);
+                (inlet.from, inlet.key) = (Some(hello.from), key);
                 hello.from
             }
         };
@@ -86,7 +92,7 @@ impl Peers {
 
     /// `key`: the key that the caller has proved to have.
     fn admit(&mut self, hello: &Hello, key: Option<Fingerprint>) -> Result<(), &'static str> {
-        if self.keys.iter().any(|(member, known)| *member == hello.from && Some(*known) != key) {
+        if is_impostor(&self.keys, hello.from, key) {
             return Err(
                 "it claims to be a member, but does not have the key that the configuration records for that member: if \
                  the file `key` of that member's data directory was lost, format a new directory and replace the member",
@@ -139,6 +145,17 @@ impl Peers {
                 net.close(*conn);
             }
             !earlier
+        });
+    }
+
+    /// Closes the connections that were admitted before this node knew their members' keys, and that lack those keys.
+    pub(super) fn end_impostors(&mut self, net: &mut impl Net) {
+        self.inlets.retain(|conn, inlet| {
+            let is_false = inlet.from.is_some_and(|from| is_impostor(&self.keys, from, inlet.key));
+            if is_false {
+                net.close(*conn);
+            }
+            !is_false
         });
     }
 

@@ -391,3 +391,16 @@ fn a_removed_member_cannot_impersonate_another_member() {
         assert_eq!(!wires.closed.contains(&conn(slot)), is_heard, "node {id} with the key of {key:?}");
     }
 }
+
+/// Regression: a node that had just joined kept the connection of a caller whose key it could not check yet.
+#[test]
+fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
+    let (mut peers, _out, mut wires) = stage(10);
+    for id in [2, 4] {
+        peers.accept(&mut wires, conn(id.into()));
+        peers.hear(&mut wires, conn(id.into()), &hello(id, 1));
+    }
+    peers.know_keys(3);
+    peers.end_impostors(&mut wires);
+    assert_eq!(Vec::from_iter(peers.inlets.keys().copied()), [conn(4)]);
+}
