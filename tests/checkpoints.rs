@@ -51,14 +51,15 @@ fn save(leader: SocketAddr, admin: SocketAddr) {
         .expect("a checkpoint");
 }
 
-/// Damages a leaf from the first checkpoint, which all later ones share.
+/// Damages a leaf from an early checkpoint, which all later ones share. Padding and old pieces of the index lie between the values.
 fn rot(data: &Path) {
-    File::options()
-        .write(true)
-        .open(data.join("pages-00000"))
-        .unwrap()
-        .write_all_at(b"rot", 100 << 20)
-        .unwrap();
+    let file = File::options().read(true).write(true).open(data.join("pages-00000")).unwrap();
+    let is_value = |at: &u64| {
+        let mut bytes = [0; 4096];
+        file.read_exact_at(&mut bytes, *at).unwrap();
+        bytes[..4088] == bytes[8..] && bytes[..8] != [0; 8]
+    };
+    file.write_all_at(b"rot", (100 << 20..).step_by(4096).find(is_value).unwrap()).unwrap();
 }
 
 fn tool(args: &[&str]) -> (bool, String) {

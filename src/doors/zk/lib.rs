@@ -128,6 +128,8 @@ pub struct Zk {
     conns: ById<ConnId>,
     /// Each connection's session id, or 0 until its handshake is complete.
     spoken: BTreeMap<ConnId, u64>,
+    /// When this lane found that the node has no leader.
+    leaderless_since: Option<Nanos>,
     /// The highest zxid that this lane has seen applied.
     zxid: u64,
     /// The encoded event that is being delivered. `told` lists the connections that have not received it yet.
@@ -159,6 +161,7 @@ impl Zk {
             watches: Watches::default(),
             conns: ById::default(),
             spoken: BTreeMap::new(),
+            leaderless_since: None,
             zxid: 0,
             event: Vec::new(),
             told: Vec::new(),
@@ -312,11 +315,11 @@ impl Door for Zk {
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
-        session.on_alarm(cx);
+        session.on_alarm(self, cx);
     }
 
     fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
-        session.awaits_leader(cx);
+        session.awaits_leader(self, cx);
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

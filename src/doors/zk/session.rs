@@ -91,8 +91,6 @@ pub struct Session {
     /// Clients may change the members here.
     pub(super) reconfigures: bool,
     pub(super) heard: Nanos,
-    /// While the node has no leader: when this connection is closed.
-    pub(super) patient_until: Option<Nanos>,
     queue: VecDeque<Item>,
     /// Long reads in progress. They precede all items in `queue`.
     pub(super) long: Longs,
@@ -130,7 +128,6 @@ impl Session {
             nonce: None,
             reconfigures: false,
             heard: cx.now,
-            patient_until: None,
             queue: VecDeque::new(),
             long: None,
             issued: 0,
@@ -183,7 +180,7 @@ impl Session {
                 taken = bytes.len();
                 break Stop::Frame(1);
             }
-            if self.phase == Phase::Open && self.awaits_leader(cx) {
+            if (cx.serving || self.phase == Phase::Open) && self.awaits_leader(door, cx) {
                 break Stop::Session;
             }
             if self.phase == Phase::Greeting

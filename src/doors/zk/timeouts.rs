@@ -8,13 +8,13 @@ use quorate_base::Nanos;
 use quorate_door::Cx;
 
 use crate::session::{Phase, Session};
-use crate::silence;
+use crate::{Zk, silence};
 
 /// After this long without a leader, clients should look for a server that has one.
 const PATIENCE: Nanos = Nanos(1_000_000_000);
 
 impl Session {
-    pub fn on_alarm(&mut self, cx: &mut Cx<'_>) {
+    pub fn on_alarm(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         if self.phase != Phase::Open && self.phase != Phase::Leaving {
             return cx.hang_up("no handshake within ten seconds");
         }
@@ -23,18 +23,18 @@ impl Session {
             return cx.hang_up("no request within the session timeout");
         }
         cx.alarm(until);
-        self.awaits_leader(cx);
+        self.awaits_leader(door, cx);
     }
 
     /// Returns true while the node has no leader. Closes the connection if that lasts too long.
-    pub(super) fn awaits_leader(&mut self, cx: &mut Cx<'_>) -> bool {
+    pub(super) fn awaits_leader(&self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         if cx.serving {
-            self.patient_until = None;
+            door.leaderless_since = None;
             return false;
         }
         // A client with a short timeout needs most of it to reach another server.
         let patience = PATIENCE.min(Nanos::from_millis(self.timeout_ms.max(0) as u64 / 6));
-        let until = *self.patient_until.get_or_insert(cx.now.plus(patience));
+        let until = door.leaderless_since.get_or_insert(cx.now).plus(patience);
         if self.phase == Phase::Open && cx.now < until {
             cx.alarm(until);
         } else {
