@@ -51,15 +51,22 @@ fn save(leader: SocketAddr, admin: SocketAddr) {
         .expect("a checkpoint");
 }
 
-/// Damages a leaf from an early checkpoint, which all later ones share. Padding and old pieces of the index lie between the values.
+/// Damages a leaf from the first checkpoint, which all later ones share.
 fn rot(data: &Path) {
+    let file = File::options().write(true).open(data.join("pages-00000")).unwrap();
+    file.write_all_at(b"rot", 100 << 20).unwrap();
+}
+
+/// Damages every copy of one value. After many small checkpoints, a fixed offset may hold a copy that is no longer used.
+fn rot_value(data: &Path, key: u32) {
     let file = File::options().read(true).write(true).open(data.join("pages-00000")).unwrap();
-    let is_value = |at: &u64| {
-        let mut bytes = [0; 4096];
-        file.read_exact_at(&mut bytes, *at).unwrap();
-        bytes[..4088] == bytes[8..] && bytes[..8] != [0; 8]
-    };
-    file.write_all_at(b"rot", (100 << 20..).step_by(4096).find(is_value).unwrap()).unwrap();
+    let (wanted, mut bytes) = (&value(key, 0)[..32], [0; 64]);
+    for at in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
+        file.read_exact_at(&mut bytes, at).unwrap();
+        if let Some(start) = bytes.windows(wanted.len()).position(|found| found == wanted) {
+            file.write_all_at(b"rot", at + start as u64).unwrap();
+        }
+    }
 }
 
 fn tool(args: &[&str]) -> (bool, String) {
@@ -188,7 +195,7 @@ fn a_member_gets_a_damaged_leaf_and_the_changes_that_it_has_missed_from_a_peer()
     write(&mut connect(leader), 0..KEYS, 0);
     save(admin(leader), admin(follower));
     cluster.kill(&[follower]);
-    rot(&cluster.data_of(follower));
+    rot_value(&cluster.data_of(follower), 200);
     cluster.restart(follower);
     cluster.await_ready(&[follower]);
     // A backup is the first to meet the damage, and waits for the repair.
