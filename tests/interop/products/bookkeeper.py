@@ -28,7 +28,7 @@ def start(world):
         return {"create ledger": json.loads(call("ledgers")), "append": json.loads(call("entries"))}
 
     def notes():
-        return {"expired_sessions": world.count_in_logs("is expired from ZooKeeper server")}
+        return {"expired_sessions": world.count_in_logs("ZooKeeper server has expired")}
 
     work = {"create ledger": (lambda n: call("create", n), 0.02), "append": (lambda n: call("append", n), 0.02)}
     return Product(VERSION, work, found, "client", notes)

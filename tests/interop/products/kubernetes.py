@@ -1,6 +1,7 @@
 """kube-apiserver stores its objects in quorate. A client creates ConfigMaps, and watches them in one request."""
 
 import json
+import re
 import ssl
 import subprocess
 import threading
@@ -43,12 +44,21 @@ def start(world):
         return [int(event["object"]["metadata"]["name"]) for event in list(events) if event["type"] == "ADDED"]
 
     def found(acknowledged):
-        until(lambda: max(acknowledged["create"]) in watched(), 10)
+        until(lambda: max(acknowledged["create"]) in watched() or not watcher.is_alive(), 10)
         listed = {int(item["metadata"]["name"]) for item in json.loads(api(maps))["items"]}
-        return {"create": listed & set(watched())}
+        return {"create": listed & set(watched()) if watcher.is_alive() else listed}
+
+    def cache_loads():
+        return sum(map(int, re.findall(r"(?m)^apiserver_watch_cache_initializations_total\S* (\d+)", api("/metrics"))))
 
     def notes():
-        return {"watch_is_open": watcher.is_alive(), "events_in_order_and_once": watched() == sorted(set(watched()))}
+        return {
+            "watch_is_open": watcher.is_alive(),
+            "events_in_order_and_once": watched() == sorted(set(watched())),
+            "no_leader_errors": world.count_in_logs("watch chan error: etcdserver: no leader"),
+            "cache_loads": {"at_start": loads_at_start, "later": cache_loads() - loads_at_start},
+        }
 
+    loads_at_start = cache_loads()
     version = subprocess.check_output([server, "--version"], text=True).split()[-1]
     return Product(version, {"create": (create, 0.02)}, found, notes=notes)
