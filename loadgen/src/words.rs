@@ -130,6 +130,8 @@ pub enum Job {
     Lists,
     Multis,
     Mixed,
+    /// Like `Mixed`, without reads.
+    TxnPut,
     Kube,
     KubeChurn,
     KubeEvents,
@@ -137,6 +139,8 @@ pub enum Job {
     /// Leases that are renewed, or that all expire at once.
     Renew,
     Lapse,
+    /// Like `Lapse`, with many keys on each lease.
+    LapseLarge,
     Vigil,
     Catalog,
     /// Like `Catalog`, with a check for each instance.
@@ -160,10 +164,10 @@ impl Job {
             Job::Churn | Job::Expire | Job::Keep | Job::Storm => 0,
             Job::Chain | Job::Herd | Job::Elect | Job::Lists | Job::Multis => 16,
             Job::Phases | Job::Flood => 25,
-            Job::Mixed => 256,
+            Job::Mixed | Job::TxnPut => 256,
             Job::Kube | Job::KubeChurn | Job::KubeLists => 2048,
             Job::KubeEvents => 1024,
-            Job::Renew | Job::Lapse | Job::Vigil => 100,
+            Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil => 100,
             Job::Catalog | Job::Register | Job::Services => 0,
             Job::Checks | Job::Flaps | Job::Fails | Job::Leaves => 0,
             Job::Discover => 128,
@@ -172,15 +176,19 @@ impl Job {
 
     /// The default number of connections: each client has its own, except for leases and checks, which share them.
     pub fn connections(self, clients: usize) -> usize {
-        let share =
-            matches!(self, Job::Renew | Job::Lapse | Job::Vigil | Job::Checks | Job::Flaps | Job::Services);
+        let share = matches!(
+            self,
+            Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil | Job::Checks | Job::Flaps | Job::Services
+        );
         if share { clients.min(100) } else { clients }
     }
 
     /// Whether several clients can share a connection.
     pub fn shares(self, target: Protocol) -> bool {
         match target {
-            Protocol::Etcd => matches!(self, Job::Fanout | Job::Renew | Job::Lapse | Job::Vigil),
+            Protocol::Etcd => {
+                matches!(self, Job::Fanout | Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil)
+            }
             Protocol::Consul => matches!(self, Job::Checks | Job::Flaps | Job::Services),
             _ => false,
         }
@@ -192,11 +200,11 @@ impl Job {
             Job::Churn | Job::Expire => {
                 (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk")
             }
-            Job::Mixed | Job::Kube | Job::KubeChurn => (
+            Job::Mixed | Job::TxnPut | Job::Kube | Job::KubeChurn => (
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs transactions on revisions: --target etcd or native",
             ),
-            Job::KubeEvents | Job::KubeLists | Job::Renew | Job::Lapse | Job::Vigil => {
+            Job::KubeEvents | Job::KubeLists | Job::Renew | Job::Lapse | Job::LapseLarge | Job::Vigil => {
                 (target == Protocol::Etcd, "this workload needs features of etcd: --target etcd")
             }
             Job::Catalog

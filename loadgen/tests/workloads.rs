@@ -97,6 +97,9 @@ const CASES: &[Case] = &[
     case("etcd-get-1k-ser", Zk, "--clients 3", 30.0, &[READS]),
     case("etcd-guarded", Etcd, "--clients 4", 128.0, &[WRITES]),
     case("etcd-txn-mixed", Native, "--clients 8", 8.0, &[HALF]),
+    case("etcd-txn-put", Etcd, "--clients 8", 8.0, &[WRITES]),
+    case("etcd-stm", Etcd, "--clients 4", 4.0, &[WRITES]),
+    case("etcd-watch", Etcd, "--clients 2", 20.0, &[WRITES, Within("events_per_s", 1.0, f64::INFINITY)]),
     case("etcd-watch-latency", Native, "--clients 8", 8.0, &[Within("samples", 1.0, 808.0)]),
     case("etcd-lease-keepalive", Native, "--clients 8", 8.0, &[ANY]),
     case("dbt-write-sweep", Native, "--clients 10", 10.0, &[WRITES]),
@@ -213,6 +216,14 @@ const CASES: &[Case] = &[
         "--clients 20 --connections 2",
         20.0,
         &[Within("early", 0.0, 0.0), Within("gone_after_due_ms", 0.0, 60_000.0), ANY],
+    ),
+    // The figure `gone_after_due_ms` exists only if the watcher has seen every key go.
+    case(
+        "lease-lapse-large",
+        Etcd,
+        "--clients 2",
+        2.0,
+        &[Within("early", 0.0, 0.0), Within("gone_after_due_ms", 0.0, 60_000.0)],
     ),
     case(
         "vigil",

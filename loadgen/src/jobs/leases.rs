@@ -166,12 +166,13 @@ pub(super) fn on_schedule<T: Talk>(
     Ok(JobResult { figures, latency, partial })
 }
 
-const KEYS_EACH: u64 = 10;
+/// Keys that one transaction binds. By default, etcd accepts at most 128 operations in a transaction.
+const BOUND_AT_ONCE: u64 = 100;
 /// Long enough to bind all keys before the first lease expires.
 const LAPSING_TTL_S: u64 = 15;
 const PATIENCE: u64 = 60 * SECOND;
 
-pub fn lapse<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
+pub fn lapse<T: Talk>(plan: &Plan, keys_each: u64) -> Result<JobResult, Trouble> {
     let mut party = Party::<T>::new(plan, SESSION_MS)?;
     let clock = party.clock;
     let host = party.invite(2)?;
@@ -180,11 +181,13 @@ pub fn lapse<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     let (below, key) = (format!("{root}/lapse-{}", run_number()), format!("{root}/beside"));
     let first = party.invite(plan.conns)?;
     let leases = Leases::grant(&mut party, first, LAPSING_TTL_S)?;
-    let bind = |nth: usize| {
-        let (first, lease) = (nth as u64 * KEYS_EACH, leases.id(nth));
-        Own::Bind { below: &below, first, count: KEYS_EACH, lease }
-    };
-    leases.each(&mut party, "leases could not be bound to keys", bind)?;
+    for bound in (0..keys_each).step_by(BOUND_AT_ONCE as usize) {
+        let bind = |nth: usize| {
+            let (first, lease) = (nth as u64 * keys_each + bound, leases.id(nth));
+            Own::Bind { below: &below, first, count: BOUND_AT_ONCE.min(keys_each - bound), lease }
+        };
+        leases.each(&mut party, "leases could not be bound to keys", bind)?;
+    }
     party.demand(watcher, Ask::Etcd(Own::Follow { below: &below, revision: 0 }), "follow the keys")?;
 
     let count = plan.clients();
@@ -198,14 +201,14 @@ pub fn lapse<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     let mut beside = Beside::new(host, &key, clock.now());
     beside.from = first_due;
     let meter = Meter::start(plan, clock);
-    let (mut left, mut early, mut latest, mut most_early) = (count as u64 * KEYS_EACH, 0u64, 0, 0);
+    let (mut left, mut early, mut latest, mut most_early) = (count as u64 * keys_each, 0u64, 0, 0);
     while left > 0 && clock.now() < last_due + PATIENCE {
         let next = beside.send(&mut party.crowd, clock.now());
         party.crowd.turn(next, &mut party.heard).map_err(super::local)?;
         for heard in std::mem::take(&mut party.heard) {
             match heard.event {
                 Event::Told { number, gone: true, .. } => {
-                    let due = due(number / KEYS_EACH);
+                    let due = due(number / keys_each);
                     left -= 1;
                     early += u64::from(heard.now < due);
                     most_early = most_early.max(due.saturating_sub(heard.now));
@@ -219,7 +222,7 @@ pub fn lapse<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
     let mut figures = Map::new();
     let mut partial = Vec::new();
     beside.settle(&mut party);
-    meter.stop(plan, clock, count as u64 * KEYS_EACH - left, &mut figures);
+    meter.stop(plan, clock, count as u64 * keys_each - left, &mut figures);
     if left == 0 {
         figures.insert("gone_after_due_ms".into(), millis(latest));
     } else {

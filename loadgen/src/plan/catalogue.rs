@@ -167,6 +167,27 @@ pub const ALL: &[Workload] = &[
         How::Job(Job::Mixed, 100),
     ),
     entry(
+        "etcd-txn-put",
+        "transactions that write one record; keys and values of 256 B (etcd, native)",
+        TOOL,
+        NONE,
+        How::Job(Job::TxnPut, 100),
+    ),
+    entry(
+        "etcd-stm",
+        "100 clients on 100 keys, 8 B: read a key, then write it if it has not changed, else try again",
+        TOOL,
+        NONE,
+        load(100, 1, 100, 8).reads(0.0).writes(Writes::Rmw).how(),
+    ),
+    entry(
+        "etcd-watch",
+        "puts of 32 B at full speed, and ten --watchers that each receive all of them: see events_per_s (etcd, native)",
+        TOOL,
+        NONE,
+        load(100, 10, 10_000, 32).reads(0.0).watchers(10).how(),
+    ),
+    entry(
         "etcd-watch-latency",
         "100 watchers of one key, 100 puts/s of 32 B: from each put to each watcher",
         TOOL,
@@ -441,6 +462,13 @@ pub const ALL: &[Workload] = &[
         OURS,
         NONE,
         How::Job(Job::Lapse, 10_000),
+    ),
+    entry(
+        "lease-lapse-large",
+        "the same with 1,000 keys on each lease, as with the events of Kubernetes (etcd)",
+        K8S,
+        NONE,
+        How::Job(Job::LapseLarge, 10),
     ),
     entry(
         "vigil",

@@ -7,6 +7,7 @@ use super::{MIX, Mix, Outcome};
 use crate::jobs::Party;
 use crate::load::crowd::{Ask, Crowd, Part, Talk};
 use crate::load::run::Trouble;
+use crate::words::Job;
 
 /// 65,536 at full scale.
 const KEYS: u64 = 6_554;
@@ -32,11 +33,17 @@ impl<T: Talk> Mix<T> for Mixed {
 
     fn prepare(party: &mut Party<'_, T>, first: usize) -> Result<Mixed, Trouble> {
         let plan = party.plan;
-        // As many reads as writes, unless --reads says otherwise.
-        let reads = if plan.reads > 0.0 { plan.reads / 100.0 } else { 0.5 };
+        let reads = match plan.job {
+            Some(Job::TxnPut) => 0.0,
+            _ if plan.reads > 0.0 => plan.reads / 100.0,
+            _ => 0.5,
+        };
         let root = party.make_root(first)?;
         let mix = Mixed { root, rng: Rng::new(plan.seed), keys: plan.scale_up(KEYS), reads };
-        party.make_all(first, mix.keys as usize, |nth| mix.key(nth as u64))?;
+        // Only reads need keys that exist.
+        if reads > 0.0 {
+            party.make_all(first, mix.keys as usize, |nth| mix.key(nth as u64))?;
+        }
         Ok(mix)
     }
 
