@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::Deserialize;
@@ -91,6 +92,7 @@ pub struct Folder {
     pub verdicts: Option<Value>,
     /// Result files that could not be read, with why.
     pub broken: Vec<String>,
+    packed: Option<Rc<Packed>>,
 }
 
 impl Folder {
@@ -111,10 +113,10 @@ impl Folder {
             cells: Vec::new(),
             verdicts: path.join(VERDICTS).exists().then(|| json(&path.join(VERDICTS))).transpose()?,
             broken: Vec::new(),
+            packed: Packed::open(path)?.map(Rc::new),
             series,
         };
-        let packed = Packed::open(path)?;
-        let path = packed.as_ref().map_or(path, |packed| &packed.0);
+        let path = folder.file("");
         for workload in &folder.series.workloads {
             for system in &folder.series.systems {
                 let below = format!("runs/{}/{system}", workload.name);
@@ -140,6 +142,24 @@ impl Folder {
         Ok(folder)
     }
 
+    /// Where a file below `runs` can be read, even if the folder has only the archive.
+    pub fn file(&self, below: &str) -> PathBuf {
+        self.packed.as_ref().map_or(&self.path, |packed| &packed.0).join(below)
+    }
+
+    /// Reads a percentile file. Each point says that one in x samples took y milliseconds or more.
+    pub fn spectrum(&self, run: &Run, lane: &str) -> Vec<(f64, f64)> {
+        let text = fs::read_to_string(self.file(&run.spectrum(lane))).unwrap_or_default();
+        text.lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| {
+                let fields: Vec<f64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+                let [value, _, _, one_in] = fields[..] else { return None };
+                one_in.is_finite().then_some((one_in.max(1.0), value))
+            })
+            .collect()
+    }
+
     pub fn cell(&self, workload: &str, system: &str) -> Option<&Cell> {
         self.cells.iter().find(|cell| cell.workload == workload && cell.system == system)
     }
@@ -162,12 +182,18 @@ impl Cell {
 }
 
 impl Run {
+    /// The percentile file of a lane, relative to the folder.
+    pub fn spectrum(&self, lane: &str) -> String {
+        format!("{}lat-{lane}.hgrm", self.path.trim_end_matches("result.json"))
+    }
+
     pub fn figure(&self, name: &str) -> Option<f64> {
         name.split('/').try_fold(&self.result, |value, part| value.get(part))?.as_f64()
     }
 }
 
-/// Raw files from an archive, unpacked while they are read.
+/// Raw files from an archive, unpacked for as long as their folder is in use.
+#[derive(Debug)]
 struct Packed(PathBuf);
 
 impl Packed {
@@ -197,7 +223,8 @@ impl Drop for Packed {
     }
 }
 
-fn names(dir: &Path) -> Vec<String> {
+/// The sorted names in a directory.
+pub fn names(dir: &Path) -> Vec<String> {
     let Ok(list) = fs::read_dir(dir) else { return Vec::new() };
     let mut names: Vec<String> =
         list.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -205,7 +232,7 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-fn json(path: &Path) -> Result<Value, String> {
+pub fn json(path: &Path) -> Result<Value, String> {
     let name = path.display();
     let text = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
     serde_json::from_str(&text)

@@ -1,15 +1,13 @@
-//! Makes `results/README.md` for all folders, and the table of figures in the README.md above it, from raw files.
+//! Makes `results/README.md` for all folders, and the figures and charts in the README.md above it, from raw files.
 
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::Made;
+use super::axis::escape;
 use super::folder::Folder;
-use super::tables;
-
-const BEGIN: &str = "<!-- figures: made by `loadgen report --claims results` -->";
-const END: &str = "<!-- end of figures -->";
+use super::{site, tables};
 
 pub fn make(dir: &Path) -> Result<Made, String> {
     let mut folders: Vec<Folder> = Vec::new();
@@ -28,15 +26,23 @@ pub fn make(dir: &Path) -> Result<Made, String> {
         .filter(|readme| readme.exists());
     if let Some(readme) = above {
         let text = fs::read_to_string(&readme).map_err(|error| format!("{}: {error}", readme.display()))?;
-        if let Some(text) = replaced(&text, &figures(&folders)) {
-            files.push((readme, text));
+        let mut made = replaced(&text, "figures", &figures(&folders));
+        let mut images = String::new();
+        let charts = site::for_readme(&folders);
+        for (file, title, _) in &charts {
+            let _ = writeln!(images, "<img src=\"results/{file}\" alt=\"{}\" align=\"top\">", escape(title));
         }
+        if let Some(text) = replaced(made.as_ref().unwrap_or(&text), "charts", &images) {
+            files.extend(charts.into_iter().map(|(file, _, svg)| (dir.join(file), svg)));
+            made = Some(text);
+        }
+        files.extend(made.map(|text| (readme, text)));
     }
     for folder in &folders {
         files.push((folder.path.join("README.md"), tables::readme(folder)));
     }
     let broken = folders.into_iter().flat_map(|folder| folder.broken).collect();
-    Ok(Made { files, broken })
+    Ok(Made::of(files, broken))
 }
 
 fn name(folder: &Folder) -> String {
@@ -111,10 +117,16 @@ fn has(folder: &Folder, what: &str) -> bool {
     claims.any(|claim| tables::judge(folder, claim).ratio.is_some())
 }
 
-fn replaced(text: &str, figures: &str) -> Option<String> {
-    let from = text.find(BEGIN)? + BEGIN.len();
-    let to = from + text[from..].find(END)?;
-    Some(format!("{}\n{}{}", &text[..from], figures, &text[to..]))
+/// The comments that enclose a generated part of the README.md.
+fn markers(part: &str) -> (String, String) {
+    (format!("<!-- {part}: made by `loadgen report --claims results` -->"), format!("<!-- end of {part} -->"))
+}
+
+fn replaced(text: &str, part: &str, new: &str) -> Option<String> {
+    let (begin, end) = markers(part);
+    let from = text.find(&begin)? + begin.len();
+    let to = from + text[from..].find(&end)?;
+    Some(format!("{}\n{new}{}", &text[..from], &text[to..]))
 }
 
 #[cfg(test)]
@@ -123,10 +135,11 @@ mod tests {
 
     #[test]
     fn only_the_text_between_the_markers_is_generated() {
-        let text = format!("a\n{BEGIN}\nold\n{END}\nb\n");
-        let new = replaced(&text, "new\n").expect("marked");
-        assert_eq!(new, format!("a\n{BEGIN}\nnew\n{END}\nb\n"));
-        assert_eq!(replaced(&new, "new\n"), Some(new.clone()));
-        assert_eq!(replaced("no marks", "new"), None);
+        let (begin, end) = markers("figures");
+        let text = format!("a\n{begin}\nold\n{end}\nb\n");
+        let new = replaced(&text, "figures", "new\n").expect("marked");
+        assert_eq!(new, format!("a\n{begin}\nnew\n{end}\nb\n"));
+        assert_eq!(replaced(&new, "figures", "new\n"), Some(new.clone()));
+        assert_eq!(replaced(&text, "charts", "new"), None);
     }
 }

@@ -1,10 +1,10 @@
 //! A folder's report.html, which needs no other file; and its plots as separate files.
 
 use std::fmt::Write;
-use std::fs;
 
-use super::folder::{Cell, Folder, Run, Spread};
-use super::plot::{self, Chart, Line, Scale, bars, colour, escape};
+use super::axis::{Scale, escape};
+use super::folder::{Cell, Folder, Spread};
+use super::plot::{self, Chart, Line, Look, bars, colour};
 use super::tables;
 use crate::plan::workload;
 
@@ -116,7 +116,7 @@ fn curves(folder: &Folder, members: &[(&str, f64)], field: &str) -> Vec<Line> {
             .filter_map(|(name, x)| Some((*x, median(folder.cell(name, system)?, field)?)))
             .collect();
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
-        Line { name: system.clone(), colour: system_colour(folder, system), points, marks_only: false }
+        Line { name: system.clone(), colour: system_colour(folder, system), points, look: Look::Solid }
     };
     folder.series.systems.iter().map(line).filter(|line| !line.points.is_empty()).collect()
 }
@@ -129,7 +129,7 @@ fn ratios(folder: &Folder) -> Vec<Figure> {
         let points = points(family).to_vec();
         if !points.is_empty() && !chart.lines.is_empty() {
             let name = format!("published: {}", workload::published(family).map_or("", |known| known.source));
-            chart.lines.push(Line { name, colour: "#000", points, marks_only: true });
+            chart.lines.push(Line { name, colour: "#000", points, look: Look::Marks });
         }
         figures.extend(chart.svg().map(|svg| (family.to_string(), svg)));
     }
@@ -175,11 +175,11 @@ fn loads(folder: &Folder) -> Vec<Figure> {
         let colour = system_colour(folder, system);
         if open.len() > 1 {
             let name = format!("{system}, open loop");
-            all.lines.push(Line { name, colour, points: open.split_off(0), marks_only: false });
+            all.lines.push(Line { name, colour, points: open.split_off(0), look: Look::Solid });
         }
         closed.append(&mut open);
         if !closed.is_empty() {
-            all.lines.push(Line { name: system.clone(), colour, points: closed, marks_only: true });
+            all.lines.push(Line { name: system.clone(), colour, points: closed, look: Look::Marks });
         }
     }
     all.svg().map(|svg| ("each row's p99 at its rate".to_string(), svg)).into_iter().collect()
@@ -205,41 +205,19 @@ fn spectra(folder: &Folder) -> Vec<Figure> {
     for workload in &folder.series.workloads {
         for lane in ["read", "write", "job"] {
             let mut chart = chart(("percentile", Scale::Log), ("ms", Scale::Log));
-            chart.ticks = vec![
-                (1.0, "0"),
-                (10.0, "90"),
-                (100.0, "99"),
-                (1e3, "99.9"),
-                (1e4, "99.99"),
-                (1e5, "99.999"),
-                (1e6, "99.9999"),
-            ];
+            chart.ticks = plot::percentiles();
             for system in &folder.series.systems {
                 let run = folder.cell(&workload.name, system).and_then(|cell| cell.rounds().next());
-                let points = run.map(|run| spectrum(folder, run, lane)).unwrap_or_default();
+                let points = run.map(|run| folder.spectrum(run, lane)).unwrap_or_default();
                 if !points.is_empty() {
                     let colour = system_colour(folder, system);
-                    chart.lines.push(Line { name: system.clone(), colour, points, marks_only: false });
+                    chart.lines.push(Line { name: system.clone(), colour, points, look: Look::Solid });
                 }
             }
             figures.extend(chart.svg().map(|svg| (format!("{}, {lane}, first round", workload.name), svg)));
         }
     }
     figures
-}
-
-/// Reads a percentile file. Each point says that one in x samples took y milliseconds or more.
-fn spectrum(folder: &Folder, run: &Run, lane: &str) -> Vec<(f64, f64)> {
-    let file = folder.path.join(&run.path).with_file_name(format!("lat-{lane}.hgrm"));
-    let text = fs::read_to_string(file).unwrap_or_default();
-    text.lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| {
-            let fields: Vec<f64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-            let [value, _, _, one_in] = fields[..] else { return None };
-            one_in.is_finite().then_some((one_in.max(1.0), value))
-        })
-        .collect()
 }
 
 fn times(folder: &Folder) -> Vec<Figure> {
@@ -257,7 +235,7 @@ fn times(folder: &Folder) -> Vec<Figure> {
                 run.result["series"].as_array().into_iter().flatten().filter_map(second).collect();
             if points.len() > 2 {
                 let colour = system_colour(folder, system);
-                chart.lines.push(Line { name: system.clone(), colour, points, marks_only: false });
+                chart.lines.push(Line { name: system.clone(), colour, points, look: Look::Solid });
             }
             if let Some(at) = run.figure("fault/at_s") {
                 let what = run.result["fault"]["what"].as_str().unwrap_or("fault");
@@ -317,7 +295,7 @@ fn markdown(text: &str) -> String {
     html
 }
 
-fn inline(text: &str) -> String {
+pub fn inline(text: &str) -> String {
     let escaped = escape(text);
     let pairs = |text: &str, mark: &str, tag: &str| {
         let mut parts = text.split(mark);
@@ -332,6 +310,8 @@ fn inline(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -313,7 +313,7 @@ fn ratio(spread: Spread) -> String {
     format!("{} ({} to {})", number(spread.median), number(spread.min), number(spread.max))
 }
 
-fn spread(spread: Spread) -> String {
+pub fn spread(spread: Spread) -> String {
     if spread.min == spread.max {
         number(spread.median)
     } else {
@@ -348,6 +348,14 @@ pub fn number(value: f64) -> String {
 }
 
 fn machine(env: &Value) -> String {
+    format!(
+        "One machine for servers and clients: {}. Absolute figures are not those of a cluster.",
+        hardware(env)
+    )
+}
+
+/// Describes the machine of an `env.json`.
+pub fn hardware(env: &Value) -> String {
     let word = |pointer: &str| match env.pointer(pointer) {
         Some(Value::String(word)) => word.clone(),
         Some(Value::Null) | None => "?".into(),
@@ -355,8 +363,7 @@ fn machine(env: &Value) -> String {
     };
     let gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
     format!(
-        "One machine for servers and clients: {} cores of {}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}. \
-         Absolute figures are not those of a cluster.",
+        "{} cores of {}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
         word("/cpu/online"),
         word("/cpu/model"),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },

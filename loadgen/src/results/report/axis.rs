@@ -1,0 +1,162 @@
+//! Linear and logarithmic axes: their range, their ticks, and their SVG text.
+
+use std::fmt::Write;
+
+use super::tables::number;
+
+/// The space between a drawing's edge and its texts.
+pub const MARGIN: f64 = 10.0;
+/// The approximate width of a letter.
+pub const LETTER: f64 = 6.8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scale {
+    Linear,
+    Log,
+}
+
+pub struct Axis {
+    scale: Scale,
+    low: f64,
+    high: f64,
+    /// The coordinates of `low` and `high` in the drawing.
+    pub from: f64,
+    pub to: f64,
+}
+
+impl Axis {
+    pub fn of(scale: Scale, values: impl Iterator<Item = f64>, from: f64, to: f64) -> Option<Axis> {
+        let fits = |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
+        let (mut low, mut high) = (f64::MAX, f64::MIN);
+        values.filter(fits).for_each(|value| (low, high) = (low.min(value), high.max(value)));
+        if low > high {
+            return None;
+        }
+        match scale {
+            Scale::Linear => {
+                low = low.min(0.0);
+                high = if high > low { high + (high - low) * 0.05 } else { low + 1.0 };
+            }
+            Scale::Log => {
+                low = 10f64.powf(low.log10().floor());
+                high = 10f64.powf((high * 0.999).log10().ceil()).max(low * 10.0);
+            }
+        }
+        Some(Axis { scale, low, high, from, to })
+    }
+
+    pub fn at(&self, value: f64) -> f64 {
+        let share = match self.scale {
+            Scale::Linear => (value - self.low) / (self.high - self.low),
+            Scale::Log => (value.max(self.low) / self.low).log10() / (self.high / self.low).log10(),
+        };
+        self.from + share.clamp(0.0, 1.0) * (self.to - self.from)
+    }
+
+    fn ticks(&self) -> Vec<f64> {
+        match self.scale {
+            Scale::Log => {
+                let (low, high) = (self.low.log10().round() as i32, self.high.log10().round() as i32);
+                (low..=high).map(|power| 10f64.powi(power)).collect()
+            }
+            Scale::Linear => {
+                let rough = (self.high - self.low) / 5.0;
+                let unit = 10f64.powf(rough.log10().floor());
+                let step = [1.0, 2.0, 5.0, 10.0].map(|of| of * unit).into_iter().find(|step| *step >= rough);
+                let step = step.unwrap_or(rough);
+                let first = (self.low / step).ceil() as i64;
+                (first..).map(|nth| nth as f64 * step).take_while(|tick| *tick <= self.high).collect()
+            }
+        }
+    }
+
+    /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. Without `ticks` it is labelled with numbers.
+    pub fn draw_across(
+        &self,
+        name: &str,
+        ticks: &[(f64, String)],
+        (top, bottom): (f64, f64),
+        svg: &mut String,
+    ) {
+        let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, short(tick))).collect();
+        let ticks = if ticks.is_empty() { &numbers[..] } else { ticks };
+        let mut free = f64::MIN;
+        for (tick, word) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
+            let (at, half) = (self.at(*tick), word.chars().count() as f64 * LETTER / 2.0);
+            let _ = writeln!(
+                svg,
+                "<line x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
+            );
+            // A label that would touch the previous one is left out.
+            if at - half >= free {
+                label((at, bottom + 16.0), "middle", word, svg);
+                free = at + half + 2.0;
+            }
+        }
+        label(((self.from + self.to) / 2.0, bottom + 33.0), "middle", name, svg);
+    }
+
+    /// Draws a horizontal band that the ticks divide.
+    pub fn draw_band(&self, (top, bottom): (f64, f64), svg: &mut String) {
+        let ticks: String =
+            self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.at(*tick))).collect();
+        let (from, to) = (self.from, self.to);
+        let _ = writeln!(svg, "<path d=\"M{from} {top}H{to}M{from} {bottom}H{to}{ticks}\" class=\"grid\"/>");
+    }
+
+    /// Draws a vertical axis at `left`, with grid lines to `right`, and its name above it.
+    pub fn draw_upwards(&self, name: &str, (left, right): (f64, f64), svg: &mut String) {
+        for tick in self.ticks() {
+            let at = self.at(tick);
+            let _ = writeln!(
+                svg,
+                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\" class=\"grid\"/>"
+            );
+            label((left - 6.0, at + 4.0), "end", &short(tick), svg);
+        }
+        label((MARGIN, self.to - 14.0), "start", name, svg);
+    }
+}
+
+fn label((x, y): (f64, f64), anchor: &str, text: &str, svg: &mut String) {
+    let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escape(text));
+}
+
+/// A round number in few letters: 0.1, 1,000, 20k, 1.5M.
+pub fn short(value: f64) -> String {
+    let (value, unit) = match value {
+        1e6.. => (value / 1e6, "M"),
+        1e4.. => (value / 1e3, "k"),
+        _ => (value, ""),
+    };
+    let text = number(value);
+    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    format!("{text}{unit}")
+}
+
+pub fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn axes_cover_all_plotted_values() {
+        let axis = Axis::of(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
+        assert_eq!(axis.ticks(), [1.0, 10.0, 100.0, 1000.0, 10_000.0]);
+        assert!((axis.at(100.0) - 50.0).abs() < 1e-9);
+        let axis = Axis::of(Scale::Linear, [0.0, 87_000.0].into_iter(), 0.0, 100.0).expect("values");
+        assert_eq!(axis.ticks(), [0.0, 20_000.0, 40_000.0, 60_000.0, 80_000.0]);
+        assert!(Axis::of(Scale::Log, [0.0].into_iter(), 0.0, 1.0).is_none());
+    }
+
+    #[test]
+    fn labels_are_short() {
+        assert_eq!(
+            [0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(short),
+            ["0", "0.1", "100", "1,000", "20k", "1.5M"]
+        );
+    }
+}

@@ -1,0 +1,140 @@
+//! The pages of the site: an overview, and one page for each topic.
+
+use std::fmt::Write;
+
+use super::figure::{self, Figure, Topic};
+use super::{Section, lead};
+use crate::results::report::axis::escape;
+use crate::results::report::page::inline;
+
+const STYLE: &str = include_str!("style.css");
+
+const ABOUT: &str = "Each chart names the commit and the machine of its data, and links to its raw files. Compare systems \
+    only within one chart, because different charts may come from different builds and machines.";
+
+/// A topic's word in the menu, its heading, and how to read its charts.
+fn words(topic: Topic) -> (&'static str, &'static str, &'static str) {
+    match topic {
+        Topic::Latency => (
+            "Latency",
+            "Latency spectra",
+            "A curve shows the time within which a given percentage of the requests ended. The slowest requests are on the \
+             right. Lower is better. Both axes are logarithmic. Only an open loop gives all systems the same load. \
+             The tables show the medians of the rounds.",
+        ),
+        Topic::Connections => (
+            "Connections",
+            "Throughput over connections",
+            "Each connection sends a new request when it receives a response. Higher is better. Both axes are logarithmic.",
+        ),
+        Topic::State => (
+            "State",
+            "Throughput over the size of the state",
+            "The charts show what a larger state costs in writes a second, and in the longest time without an acknowledged \
+             write. The size is on a logarithmic axis.",
+        ),
+        Topic::Failover => (
+            "Failover",
+            "The gap after a leader's death",
+            "The leader is killed or stopped while clients write. The gap is the longest time in which no client gets an \
+             acknowledgement. Further left is better. The axis is logarithmic.",
+        ),
+    }
+}
+
+/// The location of a raw file within the site.
+pub fn raw(section: &Section, file: &str) -> String {
+    format!("raw/{}/{file}", section.name)
+}
+
+/// File names and contents. A topic without charts has no page.
+pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
+    let leads: Vec<_> = Topic::ALL.into_iter().filter_map(|topic| lead(sections, topic)).collect();
+    let mut menu = vec![("index", "Overview")];
+    menu.extend(leads.iter().map(|(_, figure)| (figure.topic.slug(), words(figure.topic).0)));
+    let mut pages = vec![page("index", "Measurements", ABOUT, &menu, &overview(sections, &leads))];
+    for topic in leads.iter().map(|(_, figure)| figure.topic) {
+        let (_, heading, about) = words(topic);
+        pages.push(page(topic.slug(), heading, about, &menu, &folders(sections, topic)));
+    }
+    pages
+}
+
+fn page(slug: &str, heading: &str, about: &str, menu: &[(&str, &str)], main: &str) -> (String, String) {
+    let link = |(to, word): &(&str, &str)| {
+        format!("<a href=\"{to}.html\"{}>{word}</a>", if *to == slug { " aria-current=\"page\"" } else { "" })
+    };
+    let (menu, charts) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
+    let html = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{heading}</title>\n\
+         <style>\n{STYLE}{charts}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{about}</p>\n\
+         {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw files.</footer>\n</body>\n</html>\n"
+    );
+    (format!("{slug}.html"), html)
+}
+
+fn overview(sections: &[Section], leads: &[(&Section, &Figure)]) -> String {
+    let mut html = "<div class=\"charts\">\n".to_string();
+    for (section, figure) in leads {
+        let count: usize = sections.iter().map(|section| section.figures(figure.topic).count()).sum();
+        let (slug, word) = (figure.topic.slug(), words(figure.topic).0);
+        let _ = writeln!(
+            html,
+            "<section>\n<h2>{word} <a href=\"{slug}.html\">{}</a></h2>\n{}</section>",
+            counted(count),
+            chart(section, figure)
+        );
+    }
+    html + "</div>\n"
+}
+
+fn counted(charts: usize) -> String {
+    format!("{charts} chart{}", if charts == 1 { "" } else { "s" })
+}
+
+/// Lists the folders with charts of a topic, the newest first. On a long page, only the newest starts open.
+fn folders(sections: &[Section], topic: Topic) -> String {
+    const OPEN_MOST: usize = 24;
+    let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= OPEN_MOST;
+    let mut html = String::new();
+    for section in sections.iter().rev() {
+        let charts: Vec<String> = section.figures(topic).map(|figure| chart(section, figure)).collect();
+        if charts.is_empty() {
+            continue;
+        }
+        let open = if is_short || html.is_empty() { " open" } else { "" };
+        let _ = writeln!(
+            html,
+            "<details class=\"folder\"{open}>\n<summary><b>{}</b> <span>{}, {}</span></summary>\n<p>{}</p>\n\
+             <div class=\"charts\">\n{}</div>\n</details>",
+            escape(&section.title),
+            escape(&section.name),
+            counted(charts.len()),
+            inline(&section.about),
+            charts.concat()
+        );
+    }
+    format!("<div class=\"folders\">\n{html}</div>\n")
+}
+
+/// A chart, and below it a table of its figures with links to their raw files.
+fn chart(section: &Section, figure: &Figure) -> String {
+    let link = |label: &str, file: &str| {
+        let address = raw(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
+        format!("<a href=\"{}\">{}</a> ", escape(&address), escape(label))
+    };
+    let head: String = figure.columns.iter().map(|column| format!("<th>{column}</th>")).collect();
+    let mut table = format!("<tr>{head}<th>raw</th></tr>\n");
+    for row in &figure.rows {
+        let cells: String = row.cells.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();
+        let files: String = row.files.iter().map(|(label, file)| link(label, file)).collect();
+        let _ = writeln!(table, "<tr>{cells}<td class=\"files\">{files}</td></tr>");
+    }
+    let described: String = section.descriptions().map(|file| link(file, file)).collect();
+    format!(
+        "<figure>\n{}<details>\n<summary>Figures and raw files</summary>\n<div class=\"scroll\"><table>\n{table}</table></div>\n\
+         <p class=\"files\">{described}</p>\n</details>\n</figure>\n",
+        figure.svg()
+    )
+}

@@ -1,0 +1,208 @@
+//! The static site, made from small results with known figures and from the committed results.
+
+mod support;
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use serde_json::{Value, json};
+use support::LOADGEN;
+
+const PAGES: [&str; 5] = ["index", "latency", "connections", "state", "failover"];
+
+fn write(path: &Path, text: impl ToString) {
+    fs::create_dir_all(path.parent().expect("below")).expect("a folder");
+    fs::write(path, text.to_string()).expect("written");
+}
+
+fn report(dir: &Path, flags: &[&str]) -> Output {
+    Command::new(LOADGEN).current_dir(dir).arg("report").args(flags).output().expect("loadgen runs")
+}
+
+fn env() -> Value {
+    json!({ "kernel": "6.1", "cpu": { "model": "Testium", "online": 4 } })
+}
+
+/// Two systems in three rounds, packed as the scripts pack them. The second system is ten times slower.
+fn series(dir: &Path, versions: &Value) {
+    let names = ["few", "many", "large", "kill"];
+    let workloads = names.map(|name| json!({ "name": name, "what": "<b>writes</b>" }));
+    let systems = ["quorate-etcd", "etcd"];
+    write(
+        &dir.join("series.json"),
+        json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads }),
+    );
+    write(&dir.join("env.json"), env());
+    write(&dir.join("versions.json"), versions);
+    for (name, conns, size) in [("few", 1, 100), ("many", 50, 100), ("large", 70, 4096), ("kill", 9, 100)] {
+        for (system, slow) in systems.into_iter().zip([1, 10]) {
+            for round in 1..=3 {
+                let fault = if name == "kill" { json!({ "what": "kill" }) } else { Value::Null };
+                let result = json!({
+                    "plan": { "conns": conns, "depth": 1, "value_size": size, "fault": fault }, "fault": fault,
+                    "ops_per_s": conns * round * 100 / slow, "max_gap_ms": 7 * round * slow,
+                    "invalid": if slow == 1 { json!([]) } else { json!(["late"]) },
+                });
+                let run = dir.join(format!("runs/{name}/{system}/{round}"));
+                write(&run.join("result.json"), result);
+                write(
+                    &run.join("lat-write.hgrm"),
+                    format!("{slow} 0 1 1\n{} 0.99 99 100\n", slow * round * 2),
+                );
+            }
+        }
+    }
+    let packed = Command::new("tar").current_dir(dir).args(["-czf", "runs.tar.gz", "runs"]).status();
+    assert!(packed.expect("tar runs").success());
+    fs::remove_dir_all(dir.join("runs")).expect("removed");
+}
+
+/// A project with `results`, and the site of them.
+fn project() -> tempfile::TempDir {
+    let scratch = tempfile::tempdir().expect("scratch");
+    let results = scratch.path().join("results");
+    series(&results.join("1-old"), &json!({}));
+    series(&results.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
+    write(&results.join("3-state/env.json"), env());
+    for (gb, rate, commit) in [(0.5, 4321, "aaa111"), (2.0, 1234, "bbb222")] {
+        let full = json!({ "ops_per_s": rate, "max_gap_ms": 5, "secs": 10 });
+        let cell = json!({ "system": "quorate-3", "size_gb": gb, "commit": commit, "full": full });
+        write(&results.join(format!("3-state/{gb}.cell.json")), cell);
+    }
+    let output = report(scratch.path(), &["--site", "site"]);
+    assert!(output.status.success(), "{output:?}");
+    scratch
+}
+
+fn page(project: &Path, name: &str) -> String {
+    fs::read_to_string(project.join(format!("site/{name}.html"))).expect("a page")
+}
+
+/// All texts between `open` and the next `close`.
+fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
+    text.split(open).skip(1).filter_map(|rest| Some(rest.split_once(close)?.0)).collect()
+}
+
+/// The words of each chart of a page.
+fn charts(page: &str) -> Vec<String> {
+    let words = |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+    between(page, "<svg", "</svg>").into_iter().map(|svg| words(&format!("{svg}<"))).collect()
+}
+
+#[test]
+fn charts_show_the_figures_of_the_raw_files() {
+    let project = project();
+    let gaps = &charts(&page(project.path(), "failover"))[0];
+    assert!(gaps.contains("quorate-etcd: median 14 ms, n = 3"), "{gaps}");
+    assert!(
+        gaps.contains("etcd 3.7 [!]: median 140 ms") && gaps.contains("[!]: the client was late"),
+        "{gaps}"
+    );
+
+    let sweeps = page(project.path(), "connections");
+    assert!(sweeps.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"), "{sweeps}");
+    assert!(
+        !sweeps.contains("<td>70</td>") && !sweeps.contains("<td>9</td>"),
+        "other loads are no part of the curve"
+    );
+
+    let state = page(project.path(), "state");
+    assert!(state.contains("<td>0.5</td><td>10</td><td>4,321</td><td>aaa111</td>"), "{state}");
+}
+
+#[test]
+fn a_spectrum_has_every_round_and_the_median_one_is_bold() {
+    let project = project();
+    let page = page(project.path(), "latency");
+    assert!(page.contains("&lt;b&gt;writes") && !page.contains("<b>writes"), "texts are escaped");
+    let lines = between(between(&page, "<svg", "</svg>")[0], "<polyline", "/>");
+    // The height at which a line ends. The origin is at the top.
+    let end = |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
+    assert_eq!(lines.iter().filter(|line| line.contains("opacity")).count(), 4);
+    let ends: Vec<f64> = lines.iter().map(|line| end(line).expect("a point")).collect();
+    let [ours_best, ours_worst, theirs_best, theirs_worst, ours, theirs, ..] = ends[..] else {
+        panic!("{ends:?}")
+    };
+    assert!([theirs_worst, theirs, theirs_best, ours_worst, ours, ours_best].is_sorted(), "{ends:?}");
+}
+
+#[test]
+fn charts_name_their_commit_and_machine() {
+    let project = project();
+    for name in PAGES {
+        for chart in charts(&page(project.path(), name)) {
+            let origins =
+                ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commits aaa111, bbb222."];
+            assert!(origins.iter().any(|origin| chart.contains(origin)), "{chart}");
+            assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
+        }
+    }
+    let leads = charts(&page(project.path(), "index"));
+    assert!(leads.len() == 4 && leads.iter().all(|chart| !chart.contains("1-old")), "{leads:?}");
+}
+
+#[test]
+fn the_site_of_the_committed_results_is_complete_in_itself() {
+    let (scratch, results) =
+        (tempfile::tempdir().expect("scratch"), concat!(env!("CARGO_MANIFEST_DIR"), "/../results"));
+    let output = report(scratch.path(), &["--site", "site", results]);
+    assert!(output.status.success(), "{output:?}");
+    for name in PAGES {
+        let page = page(scratch.path(), name);
+        for foreign in ["<script", " src=", "url(", "@import", "NaN"] {
+            assert!(!page.contains(foreign), "{name} contains {foreign}");
+        }
+        for link in between(&page, "href=\"", "\"") {
+            assert!(
+                !link.starts_with(['/', '.']) && scratch.path().join("site").join(link).is_file(),
+                "{name}: {link}"
+            );
+        }
+        for figure in between(&page, "<figure>", "</figure>") {
+            assert!(figure.contains("<td class=\"files\"><a href=\"raw/"), "{figure}");
+        }
+    }
+}
+
+#[test]
+fn a_check_finds_a_stale_chart_of_the_readme() {
+    let project = project();
+    let (dir, readme) = (project.path(), project.path().join("README.md"));
+    write(&readme, "<!-- charts: made by `loadgen report --claims results` -->\n<!-- end of charts -->\n");
+    assert!(report(dir, &["--claims", "results"]).status.success());
+    let text = fs::read_to_string(&readme).expect("there");
+    assert_eq!(between(&text, "src=\"", "\""), ["results/latency.svg", "results/failover.svg"]);
+    assert!(report(dir, &["--claims", "--check", "results"]).status.success());
+
+    let chart = dir.join("results/failover.svg");
+    write(&chart, fs::read_to_string(&chart).expect("made").replace("median 14 ms", "median 4 ms"));
+    let output = report(dir, &["--claims", "--check", "results"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("failover.svg"), "{output:?}");
+}
+
+#[test]
+fn a_packed_folder_has_spectra_in_its_own_report() {
+    let project = project();
+    assert!(report(project.path(), &["results/2-new"]).status.success());
+    let page = fs::read_to_string(project.path().join("results/2-new/report.html")).expect("made");
+    assert!(page.contains("Percentile spectra"));
+}
+
+#[test]
+fn mistakes_are_explained() {
+    let project = project();
+    for (flags, advice) in [
+        (&["--site", "results"][..], "name another folder"),
+        (&["--site", "out", "nothing"], "has no results to draw"),
+    ] {
+        let output = report(project.path(), flags);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
+    }
+    write(&project.path().join("results/3-state/9.cell.json"), "{");
+    let output = report(project.path(), &["--site", "site"]);
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("9.cell.json is corrupt"), "{output:?}");
+}
