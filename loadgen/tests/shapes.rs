@@ -141,3 +141,42 @@ fn a_comparison_leaves_a_folder_that_makes_a_report() {
     assert!(readme.contains("| zk A/A |") && readme.contains("| 1 x 1 |"), "{readme}");
     assert_eq!(compare().status.code(), Some(2), "results are never edited");
 }
+
+/// A stand-in for `scripts/peers`: it reports the program as the version, and every cluster is the same null server.
+const PEERS: &str = r#"#!/bin/sh
+case $1 in
+  versions) echo "{\"version\": \"$4\"}" ;;
+  start) echo "$7 $8" >>started; cp cluster.json "$4" ;;
+esac
+"#;
+
+#[test]
+fn two_versions_are_started_from_their_own_programs() {
+    let (null, scratch) = (Null::start("etcd"), tempfile::tempdir().expect("scratch"));
+    let file = |name: &str| scratch.path().join(name);
+    let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null.1) }] }).to_string();
+    for (name, text) in [("script", PEERS), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
+        std::fs::write(file(name), text).expect("written");
+    }
+    // A file that this process has written may still be open in a forked child, and then it cannot be executed.
+    let installed = Command::new("install").arg(file("script")).arg(file("peers")).status();
+    assert!(installed.expect("install runs").success());
+    let compare = |b: &str| {
+        Command::new(LOADGEN)
+            .current_dir(scratch.path())
+            .args(["compare", "--a", "etcd@old", "--b", b, "--peers", "./peers", "--results", "out"])
+            .args(["--workload", "etcd-txn-put", "--clients", "2", "--pairs", "1", "--no-noise"])
+            .args(["--secs", "1", "--warmup", "0"])
+            .output()
+            .expect("loadgen runs")
+    };
+    let output = compare("etcd@absent");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("\"absent\" does not exist"), "{output:?}");
+    let output = compare("etcd@new");
+    assert!(output.status.success(), "{output:?}");
+    let read = |name: &str| std::fs::read_to_string(file(name)).expect("written");
+    assert_eq!(read("started"), "--etcd-bin old\n--etcd-bin new\n");
+    let versions: serde_json::Value = serde_json::from_str(&read("out/versions.json")).expect("JSON");
+    assert_eq!([&versions["etcd-a"]["version"], &versions["etcd-b"]["version"]], ["old", "new"]);
+    assert!(file("out/runs/etcd-txn-put/etcd-b/1/lat-job.hgrm").exists());
+}

@@ -1,6 +1,7 @@
 //! Systems by name. Each is started on fresh data for one run and stopped after it: quorate by its own binary, the others
 //! by `scripts/peers`.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -41,6 +42,9 @@ pub struct Where {
     /// The script that starts ZooKeeper, etcd and Consul
     #[arg(long, value_name = "FILE", default_value = "scripts/peers")]
     pub peers: PathBuf,
+    /// The program to start instead of the usual one. For ZooKeeper it is the folder that contains `lib`.
+    #[arg(skip)]
+    pub program: Option<PathBuf>,
 }
 
 impl System {
@@ -90,7 +94,7 @@ impl System {
             }
             other => {
                 let mut command = Command::new(&at.peers);
-                command.args(["versions", other.name()]);
+                command.args(["versions", other.name()]).args(at.peer_flags(other));
                 Some((other.name(), serde_json::from_str(&said(command)?).ok()?))
             }
         }
@@ -98,8 +102,15 @@ impl System {
 }
 
 impl Where {
+    /// The flags that make `scripts/peers` use the chosen program.
+    fn peer_flags(&self, system: System) -> Vec<OsString> {
+        let kind = if system == System::Zookeeper { "home" } else { "bin" };
+        let flags = |program: &PathBuf| vec![format!("--{}-{kind}", system.name()).into(), program.into()];
+        self.program.as_ref().map_or(Vec::new(), flags)
+    }
+
     fn quorate(&self) -> Result<PathBuf, String> {
-        match &self.quorate_bin {
+        match self.program.as_ref().or(self.quorate_bin.as_ref()) {
             Some(program) => Ok(program.clone()),
             None => std::env::current_exe()
                 .map(|own| own.with_file_name("quorate"))
@@ -113,6 +124,7 @@ pub struct Running {
     system: System,
     child: Option<Child>,
     peers: PathBuf,
+    peer_flags: Vec<OsString>,
     data: PathBuf,
 }
 
@@ -123,7 +135,8 @@ impl Running {
             return Err(format!("{} already exists; remove it, or pass another --data", data.display()));
         }
         fs::create_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
-        let mut running = Running { system, child: None, peers: at.peers.clone(), data };
+        let (peers, peer_flags) = (at.peers.clone(), at.peer_flags(system));
+        let mut running = Running { system, child: None, peers, peer_flags, data };
         match system {
             own if own.is_quorate() => running.start_quorate(at)?,
             _ => running.ask_peers(&["start"], &["--nodes", "3"])?,
@@ -170,6 +183,7 @@ impl Running {
             .arg("--data")
             .arg(&self.data)
             .args(flags)
+            .args(&self.peer_flags)
             .stdout(Stdio::null())
             .status()
             .map_err(|error| format!("{}: {error}; pass --peers", self.peers.display()))?;

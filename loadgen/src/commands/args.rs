@@ -26,9 +26,9 @@ pub enum Command {
     Run(Box<Run>),
     /// List the named workloads, with their sources and published figures
     List,
-    /// Compare two systems in interleaved runs, with a confidence interval
+    /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
     Compare(Box<Compare>),
-    /// Make a results folder's README.md and report.html from its raw files
+    /// Make tables, charts or a static site from the raw files of results
     Report(crate::results::report::Report),
     /// Describe this machine, as the env.json of a results folder does
     Env(Env),
@@ -91,7 +91,8 @@ pub struct Env {
 #[derive(Args, Debug)]
 pub struct Compare {
     /// One system: a name (quorate-native, quorate-zk, zookeeper, etcd, consul), which is then started on fresh data
-    /// for every run, or TARGET=CLUSTER.json of one that runs, as in native=quorate-data/cluster.json
+    /// for every run; NAME@PROGRAM for a version of your choice, as in etcd@old/etcd (ZooKeeper: the folder that
+    /// contains lib); or TARGET=CLUSTER.json of one that runs, as in native=quorate-data/cluster.json
     #[arg(long)]
     pub a: String,
     /// The other system, given in the same way

@@ -4,14 +4,14 @@
 mod folder;
 
 use std::fmt::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use quorate_base::Rng;
 use serde_json::{Value, json};
 
 use super::args::Compare;
-use crate::cluster::systems::{Running, System};
+use crate::cluster::systems::{Running, System, Where};
 use crate::load::progress::Progress;
 use crate::load::run;
 use crate::plan::Plan;
@@ -19,8 +19,7 @@ use crate::plan::args::Place;
 use crate::results;
 use crate::results::output;
 use crate::results::report::NOISE;
-use crate::words::Protocol;
-use crate::words::{Exit, Failure};
+use crate::words::{Exit, Failure, Job, Protocol};
 
 const RESAMPLES: usize = 10_000;
 /// With fewer pairs the bootstrap has too little to resample.
@@ -29,12 +28,15 @@ const PAIRS_LEAST: usize = 5;
 const JVM_WARMUP: u64 = 10;
 
 /// The figures compared, and whether more is better; `None`: the figure is reported, not judged.
-const FIGURES: [(&str, Option<bool>); 11] = [
+const FIGURES: [(&str, Option<bool>); 14] = [
     ("ops_per_s", Some(true)),
     ("p50_us", Some(false)),
     ("p99_us", Some(false)),
     ("p999_us", Some(false)),
     ("max_gap_ms", Some(false)),
+    ("events_per_s", Some(true)),
+    ("last_ms", Some(false)),
+    ("gone_after_due_ms", Some(false)),
     ("server_cpu_us_per_op", Some(false)),
     ("client_cpu_us_per_op", None),
     ("server_rss_mb", Some(false)),
@@ -46,17 +48,23 @@ const FIGURES: [(&str, Option<bool>); 11] = [
 /// One side: started for each run, or running already.
 #[derive(Clone, Debug)]
 enum Side {
-    Fresh(System),
+    Fresh(System, Where),
     There(Protocol, String),
 }
 
 impl Side {
-    fn read(text: &str) -> Result<Side, String> {
-        if let Ok(system) = System::from_str(text, true) {
-            return Ok(Side::Fresh(system));
+    fn read(text: &str, place: &Where) -> Result<Side, String> {
+        let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
+        if let Ok(system) = System::from_str(name, true) {
+            if let Some(missing) = program.filter(|path| !Path::new(path).exists()) {
+                return Err(format!(
+                    "{missing:?} does not exist; write the path of the program after {name}@"
+                ));
+            }
+            return Ok(Side::Fresh(system, Where { program: program.map(PathBuf::from), ..place.clone() }));
         }
         let (target, cluster) = text.split_once('=').ok_or_else(|| {
-            format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) nor TARGET=CLUSTER.json")
+            format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul), nor SYSTEM@PROGRAM, nor TARGET=CLUSTER.json")
         })?;
         let target =
             Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
@@ -65,7 +73,7 @@ impl Side {
 
     fn name(&self) -> &'static str {
         match self {
-            Side::Fresh(system) => system.name(),
+            Side::Fresh(system, _) => system.name(),
             Side::There(target, _) => target.key(),
         }
     }
@@ -117,7 +125,8 @@ pub struct Outcome {
 
 pub fn compare(args: &Compare) -> Result<Outcome, Failure> {
     let usage = |why: String| Failure::new(Exit::Usage, why);
-    let (a, b) = (Side::read(&args.a).map_err(usage)?, Side::read(&args.b).map_err(usage)?);
+    let side = |text: &str| Side::read(text, &args.place).map_err(usage);
+    let (a, b) = (side(&args.a)?, side(&args.b)?);
     let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose()?;
     let keep = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run(side, round));
     let (mut pairs, mut noise, mut exit, mut broken) = (Vec::new(), None, Exit::Done, None);
@@ -156,15 +165,16 @@ pub fn compare(args: &Compare) -> Result<Outcome, Failure> {
 /// The warm-up, the same for both sides. If ZooKeeper is started for each run, it is long enough for a new JVM to
 /// compile.
 fn warmup(args: &Compare) -> u64 {
-    let is_cold = |side: &String| side.eq_ignore_ascii_case(System::Zookeeper.name());
+    let is_cold =
+        |side: &String| matches!(Side::read(side, &args.place), Ok(Side::Fresh(System::Zookeeper, _)));
     if is_cold(&args.a) || is_cold(&args.b) { args.load.warmup.max(JVM_WARMUP) } else { args.load.warmup }
 }
 
 /// One run of one side.
 fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     let (target, cluster, _running) = match side {
-        Side::Fresh(system) => {
-            let running = Running::start(*system, &args.place)
+        Side::Fresh(system, place) => {
+            let running = Running::start(*system, place)
                 .map_err(|why| Failure::new(Exit::CannotConnect, format!("{}: {why}", system.name())))?;
             (system.target(), running.cluster(), Some(running))
         }
@@ -182,11 +192,8 @@ fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> 
         .and_then(run::choose_servers)
         .map_err(|why| Failure::new(Exit::Usage, why))?;
     plan.warmup = warmup(args);
-    if plan.job.is_some() {
-        return Err(Failure::new(
-            Exit::Usage,
-            "compare supports only read/write workloads; run this workload separately for each system",
-        ));
+    if let Some(job) = plan.job {
+        return scripted(&plan, job, kept, exit);
     }
     let mut progress = Progress::new();
     let measured = run::run(&plan, None, &mut progress);
@@ -201,6 +208,24 @@ fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> 
     let json = output::json(&plan, &measured, None);
     if let Some(dir) = kept {
         results::write(&dir, &plan, &measured, &json)
+            .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
+    }
+    Ok(json)
+}
+
+/// One run of a scripted workload.
+fn scripted(plan: &Plan, job: Job, kept: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
+    if matches!(job, Job::Restart | Job::Storm) {
+        let why = "this workload kills servers, which compare does not do; use `loadgen run` for each system";
+        return Err(Failure::new(Exit::Usage, why));
+    }
+    let ended = crate::jobs::run(plan, job).map_err(Failure::from)?;
+    if !ended.partial.is_empty() {
+        *exit = Exit::Partial;
+    }
+    let json = crate::jobs::json(plan, &ended);
+    if let Some(dir) = kept {
+        results::write_job(&dir, &json, &ended.latency)
             .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
     }
     Ok(json)

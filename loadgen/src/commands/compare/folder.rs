@@ -54,10 +54,12 @@ impl Folder {
         });
         let mut versions = Map::new();
         versions.insert("loadgen".into(), env!("CARGO_PKG_VERSION").into());
-        for side in sides {
-            if let Side::Fresh(system) = side
-                && let Some((name, version)) = system.version(&args.place)
+        for (side, label) in sides.into_iter().zip(&self.sides) {
+            if let Side::Fresh(system, place) = side
+                && let Some((name, version)) = system.version(place)
             {
+                // Two versions of one system need two names.
+                let name = if place.program.is_some() { label.as_str() } else { name };
                 versions.insert(name.into(), version);
             }
         }
