@@ -16,7 +16,8 @@ WIDTHS = {"wide": 1280, "middle": 800, "phone": 390}
 DOCS = pathlib.Path(__file__).resolve().parents[3] / "docs"
 # The screenshots that are kept in the repository, named as in `look`.
 KEPT = {"busy-overview-wide-light", "busy-overview-phone-dark", "busy-znode-wide-light", "busy-latency-wide-light",
-        "broken-overview-wide-light", "following-move-wide-light"}
+        "broken-overview-wide-light", "following-move-wide-light",
+        "site-latency-wide-light", "site-index-middle-dark", "site-failover-phone-light", "site-state-open-phone-dark"}
 
 
 def within(seconds, what, check):
@@ -109,10 +110,10 @@ class Browser:
         said = (entry["message"] for entry in self.driver.get_log("browser"))
         return [line for line in said if "net::ERR_" not in line and "503" not in line]
 
-    def look(self, name):
-        """Checks at every width that the current page does not overflow."""
+    def look(self, name, inspect=None):
+        """Checks at every width that the current page does not overflow. `inspect` returns further faults of a view."""
         for width, pixels in WIDTHS.items():
-            for scheme in ("light", "dark") if self.shots or os.environ.get("SAVE") else ("light",):
+            for scheme in ("light", "dark") if inspect or self.shots or os.environ.get("SAVE") else ("light",):
                 media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
                 self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
                 size = {"width": pixels, "height": 860, "deviceScaleFactor": 1, "mobile": False}
@@ -122,6 +123,8 @@ class Browser:
                 if wide > pixels:
                     self.wrong.append(f"{name} is {wide} wide in {pixels}")
                 shot = f"{name}-{width}-{scheme}"
+                if inspect:
+                    self.wrong += [f"{shot}: {fault}" for fault in inspect(self.driver, scheme)]
                 if self.shots:
                     self.driver.save_screenshot(f"{self.shots}/{shot}.png")
                 if os.environ.get("SAVE") and shot in KEPT:

@@ -1,0 +1,62 @@
+"""Opens each page of the site from the disk, in three widths, in light and dark mode."""
+
+import pathlib
+import subprocess
+import sys
+import tempfile
+
+from world import DOCS, Browser
+
+PAGES = ["index", "latency", "connections", "state", "failover"]
+
+# Returns the texts of charts that are too small, leave their chart, or overlap another text.
+UNREADABLE = """
+const wrong = [];
+for (const chart of document.querySelectorAll("svg")) {
+  const frame = chart.getBoundingClientRect(), scale = frame.width / chart.viewBox.baseVal.width;
+  const texts = [...chart.querySelectorAll("text")].map(text => [text, text.getBoundingClientRect()]);
+  texts.forEach(([text, box], nth) => {
+    const say = what => wrong.push(`"${text.textContent}" in "${chart.ariaLabel}" ${what}`);
+    const overlaps = ([, other]) => Math.min(box.right, other.right) - Math.max(box.left, other.left) > 1
+      && Math.min(box.bottom, other.bottom) - Math.max(box.top, other.top) > 3;
+    if (parseFloat(getComputedStyle(text).fontSize) * scale < 10) say("is smaller than 10 pixels");
+    if (box.left < frame.left || box.right > frame.right || box.bottom > frame.bottom) say("leaves the chart");
+    if (texts.slice(0, nth).some(overlaps)) say("overlaps another text");
+  });
+}
+return wrong;
+"""
+
+# Returns the brightness, from 0 to 255, of the page, of a chart, and of a chart's text.
+BRIGHTNESS = """
+const of = (selector, property) => +getComputedStyle(document.querySelector(selector))[property].match(/\\d+/g)[1];
+return [of("body", "backgroundColor"), of(".card", "fill"), of("svg text", "fill")];
+"""
+
+
+def inspect(driver, scheme):
+    wrong = driver.execute_script(UNREADABLE)
+    page, chart, text = (value < 128 for value in driver.execute_script(BRIGHTNESS))
+    if not (page == chart == (scheme == "dark") != text):
+        wrong.append(f"the colours are not those of the {scheme} mode")
+    return wrong
+
+
+def main(loadgen, shots=None):
+    with tempfile.TemporaryDirectory() as site:
+        subprocess.run([loadgen, "report", "--site", site, DOCS.parent / "results"], check=True, stdout=subprocess.DEVNULL)
+        browser = Browser(shots)
+        try:
+            for page in PAGES:
+                browser.driver.get(pathlib.Path(site, f"{page}.html").as_uri())
+                browser.look(f"site-{page}")
+                browser.driver.execute_script("document.querySelectorAll('details').forEach(one => one.open = true)")
+                browser.look(f"site-{page}-open", inspect)
+        finally:
+            browser.driver.quit()
+    if browser.wrong:
+        raise SystemExit("\n".join(browser.wrong))
+    print(f"{len(PAGES)} pages are readable in all widths")
+
+
+main(*sys.argv[1:])
