@@ -55,10 +55,9 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         let index = file.snapshot().expect("all others were left out");
         let of_index = files.iter().take_while(|file| file.snapshot() == Some(index)).count();
         let mut pair: Vec<File> = files.drain(..of_index).collect();
-        // Two files for one index are rare, so one of them may be read twice. A damaged file is still better than a half-fetched
-        // one.
-        let is_whole = |media: &mut _, file| snapshot::check_file(media, cluster, file, |_| {}).is_ok();
-        if pair.len() == 2 && (is_whole(media, pair[0]) || snapshot::look(media, cluster, pair[1]).is_err()) {
+        if let [first, second] = pair[..]
+            && is_better(media, cluster, first, second)
+        {
             pair.reverse();
         }
         let best = *pair.last().expect("there is at least one entry");
@@ -86,6 +85,13 @@ pub fn look(media: &mut impl Media, cluster: ClusterId, log: &Log) -> Result<Sna
         Some(why) if snapshot_files.fit.is_empty() && log.sup().marks.base.index.0 > 0 => Err(why.into()),
         _ => Ok(snapshot_files),
     }
+}
+
+/// Compares two files for one index. That case is rare, so `first` may be read in full. A damaged file is still better than a
+/// half-fetched one. The worse file will be overwritten, so a single failed read must not decide.
+fn is_better(media: &mut impl Media, cluster: ClusterId, first: File, second: File) -> bool {
+    (0..2).any(|_| snapshot::check_file(media, cluster, first, |_| {}).is_ok())
+        || (0..2).all(|_| snapshot::look(media, cluster, second).is_err())
 }
 
 /// Reads the beginning and the end of a snapshot file, or all of a root. Repeats a read that fails: the fault may be transient.

@@ -1,6 +1,7 @@
 //! Tests that a node deletes no snapshot before it has loaded another.
 
-use quorate_base::sum;
+use quorate_base::ports::{DiskFault, Media};
+use quorate_base::{Block, sum};
 use quorate_journal::pages::{VERSION, locate};
 
 use super::*;
@@ -99,6 +100,49 @@ fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     });
     world.kill(ONE, false);
     goes_on(&mut world);
+}
+
+/// A disk on which the first read of one file fails.
+struct FailsOnce<'a, M>(&'a mut M, Option<File>);
+
+impl<M: Media> Media for FailsOnce<'_, M> {
+    fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
+        self.0.files()
+    }
+
+    fn read(&mut self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
+        // Nothing lies at this offset.
+        let offset = self.1.take_if(|failing| *failing == file).map_or(offset, |_| 1 << 40);
+        self.0.read(file, offset, into)
+    }
+
+    fn write(&mut self, _: File, _: u64, _: &Block) -> Result<(), DiskFault> {
+        unreachable!("the test only reads")
+    }
+
+    fn create(&mut self, _: File, _: u64) -> Result<(), DiskFault> {
+        unreachable!("the test only reads")
+    }
+
+    fn remove(&mut self, _: File) -> Result<(), DiskFault> {
+        unreachable!("the test only reads")
+    }
+}
+
+/// Regression: one failed read at the start ranked the intact file below its damaged twin, and the node then overwrote it.
+#[test]
+fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
+    let (mut world, base, _) = with_two(1);
+    let (params, expect) = (world.swarm.params, Expect { cluster: Some(CLUSTER), node: Some(ONE) });
+    let disk = &mut world.machine(ONE).disk;
+    let log = journal::examine(disk, &params, expect).expect("it was left in order").log;
+    let (intact, damaged) = (File::Snapshot(base), File::Twin(base));
+    let copy = disk.platter()[&intact].clone();
+    disk.platter_mut().insert(damaged, copy);
+    disk.flip(damaged, 100, 3);
+    let found = quorate_pipeline::snapshot_files::look(&mut FailsOnce(disk, Some(intact)), CLUSTER, &log);
+    let files = found.expect("the disk is readable").files;
+    assert_eq!(files.into_iter().rfind(|file| file.snapshot() == Some(base)), Some(intact));
 }
 
 /// Sets the format version in a snapshot's first chunk.
