@@ -104,10 +104,25 @@ fn put_record(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
         op::AUTH => put_digest(out, words.text(rng), b"guess"),
         op::SASL => out.put_bytes(words.text(rng)),
         op::MULTI => {
-            let codes = [op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
+            let mut codes =
+                vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
+            codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.3)));
             put_multi(&codes, rng, words, out);
         }
-        op::MULTI_READ => put_multi(&[op::GET_DATA, op::GET_CHILDREN], rng, words, out),
+        op::MULTI_READ => {
+            let lists = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
+            put_multi(
+                &[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], lists].concat(),
+                rng,
+                words,
+                out,
+            );
+        }
+        // This read switches the connection to Keeper's form of `multiRead`.
+        op::GET_DATA if rng.chance(0.05) => {
+            out.put_bytes(b"/keeper/feature_flags");
+            out.put_bool(false);
+        }
         op::RECONFIG => {
             let leaving = words.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
             out.put_nullable(rng.chance(0.3).then_some(b"server.9=127.0.0.1:1:2:observer;3"));
@@ -133,19 +148,29 @@ fn put_record(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
 fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
     let version = *rng.pick(&[-1, -1, -1, 0, 1]);
     match code {
-        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
             out.put_bytes(words.text(rng));
             put_acl(rng, words, out);
             out.put_i32(match code {
                 op::CREATE_CONTAINER => 4,
                 op::CREATE_TTL => rng.between(5, 6) as i32,
+                op::CREATE_IF_NOT_EXISTS => rng.below(2) as i32,
                 _ => rng.below(4) as i32,
             });
             if code == op::CREATE_TTL {
                 out.put_i64(rng.between(1, 60_000) as i64);
             }
         }
-        op::DELETE | op::CHECK => out.put_i32(version),
+        op::DELETE | op::CHECK | op::CHECK_NOT_EXISTS | op::TRY_REMOVE => out.put_i32(version),
+        op::REMOVE_RECURSIVE | op::LIST_RECURSIVE => out.put_i32(*rng.pick(&[1, 3, 100, -1])),
+        op::CHECK_STAT => {
+            out.put_i32(version);
+            out.extend([0xff; 56]);
+            out.put_i32(*rng.pick(&[-1, 0, 1])); // The number of children.
+            out.put_i64(-1);
+        }
+        op::FILTERED_LIST => out.extend([2, 3].map(|end| rng.below(end) as u8)),
+        op::LIST_WITH_DATA => out.extend([2, 3, 2, 2].map(|end| rng.below(end) as u8)),
         op::SET_DATA => {
             out.put_bytes(words.text(rng));
             out.put_i32(version);

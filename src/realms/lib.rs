@@ -99,8 +99,12 @@ pub struct Resume {
     pub bytes: u64,
     /// For a query with several parts: the offset of the first unanswered part.
     pub part: usize,
+    /// The offset of that part's result in the answer.
+    pub part_start: usize,
     /// The offset of the first part that was denied.
     pub refused: Option<usize>,
+    /// For a part that scans its records several times: the number of finished scans.
+    pub pass: usize,
 }
 
 impl Mark {

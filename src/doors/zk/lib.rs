@@ -14,6 +14,7 @@ mod board;
 mod conn_stats;
 mod handshake;
 mod jaas;
+mod keeper;
 pub mod lists;
 mod locals;
 mod login;
@@ -87,6 +88,8 @@ pub struct Config {
     pub demanded: Vec<Scheme>,
     /// Clients may change the members.
     pub reconfig: bool,
+    /// ClickHouse is told that this server has Keeper's operations.
+    pub keeper: bool,
     pub locals: Locals,
     /// Shown by `conf`, in order.
     pub shown: Vec<(String, String)>,
@@ -108,6 +111,7 @@ impl Default for Config {
             sasl_super: None,
             demanded: Vec::new(),
             reconfig: false,
+            keeper: true,
             locals: Locals::Off,
             shown: Vec::new(),
             announced: None,

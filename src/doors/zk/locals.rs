@@ -115,11 +115,11 @@ impl Register {
 /// Whether a request creates an ephemeral znode.
 fn makes_ephemeral(code: i32, record: &[u8]) -> bool {
     let is_one = |change: &Change<'_>| {
-        let plain = |op| matches!(op, op::CREATE | op::CREATE2);
+        let plain = |op| matches!(op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS);
         matches!(change, Change::Create(create) if plain(create.op) && matches!(create.flags, 1 | 3))
     };
     match code {
-        op::CREATE | op::CREATE2 => {
+        op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS => {
             matches!(Change::read(code, &mut Reader::new(record)), Ok(Some(change)) if is_one(&change))
         }
         op::MULTI => {

@@ -12,7 +12,6 @@ use quorate_realms::tree::Picture;
 use quorate_realms::{Flow, Mark};
 
 use super::session::Session;
-use super::watches::{Kind, mode};
 use super::{Zk, wire};
 
 /// A connection's long reads, oldest first. Boxed because few connections ever have one.
@@ -75,9 +74,8 @@ impl Session {
         query: &[u8],
     ) {
         let (xid, code, watched) = self.take_asked(door, cx.now);
-        if let Some(path) = watched {
-            door.watches.add(Kind::Child, &path, cx.conn, mode::ONCE);
-            door.count_watches();
+        if let Some(note) = watched {
+            door.watch(cx.conn, code, &note, None);
         }
         self.long.get_or_insert_default().push_back(Long {
             xid,

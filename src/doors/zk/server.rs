@@ -43,6 +43,9 @@ keys! {
         /// [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_reconfig: bool,
+        /// Offer ClickHouse the additional operations of ClickHouse Keeper [default: yes]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub zk_keeper: bool,
         /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot move to another server or create
         /// ephemeral znodes. With `upgrade`, it is replicated when it creates its first one (ZooKeeper's `localSessionsEnabled`
         /// and `localSessionsUpgradingEnabled`) [default: off]
@@ -110,6 +113,7 @@ impl Args {
             sasl_super: self.zk_sasl_super.clone(),
             demanded,
             reconfig: self.zk_reconfig.unwrap_or(false),
+            keeper: self.zk_keeper.unwrap_or(usual.keeper),
             locals: self.zk_local_sessions.unwrap_or_default(),
             shown: self.shown(timeout_ms, per_address_max, at, node),
             announced: at.map(|at| at.to_string()),

@@ -12,11 +12,11 @@ use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_door::watch::UNREAD_MAX;
 use quorate_door::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
-use quorate_realms::tree::LEVEL;
 use quorate_realms::tree::acl::{Ids, OwnIds, Scheme};
 use quorate_realms::tree::jute::Malformed;
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, own};
+use quorate_realms::tree::{self, LEVEL};
 use quorate_state::RealmId;
 
 use super::conn_stats::{Answered, ConnStats};
@@ -24,8 +24,7 @@ use super::locals::{RISEN, Scope};
 use super::long::Longs;
 use super::reconfig::Reconfig;
 use super::sort::{Class, Sort, check, class_of, is_list, is_table, watched_path};
-use super::watches::{Kind, mode};
-use super::{Zk, tables, wire, words};
+use super::{Zk, keeper, tables, wire, words};
 
 /// How long a connection may take until its session is open.
 const HANDSHAKE: Nanos = Nanos(10_000_000_000);
@@ -60,7 +59,7 @@ struct Item {
 enum Step {
     /// The request's record, held until earlier requests are answered.
     Held(Box<[u8]>),
-    /// Issued as a write or read. A read that sets a watch keeps its path here.
+    /// Issued as a write or read. A read that sets a watch keeps its path here, and a `multiRead` its record.
     Asked(Option<Box<[u8]>>),
     /// A `setWatches` request, split into pieces that are issued as separate reads.
     Watches(VecDeque<Vec<u8>>),
@@ -90,6 +89,8 @@ pub struct Session {
     pub(super) nonce: Option<Box<str>>,
     /// Clients may change the members here.
     pub(super) reconfigures: bool,
+    /// The client has read Keeper's feature flags, so it expects Keeper's form of `multiRead`.
+    is_keeper: bool,
     pub(super) heard: Nanos,
     queue: VecDeque<Item>,
     /// Long reads in progress. They precede all items in `queue`.
@@ -127,6 +128,7 @@ impl Session {
             ids,
             nonce: None,
             reconfigures: false,
+            is_keeper: false,
             heard: cx.now,
             queue: VecDeque::new(),
             long: None,
@@ -260,11 +262,21 @@ impl Session {
         door.lane().outstanding.add(1);
         let item = Item { xid: head.xid, code: head.code, since: cx.now, step: Step::Hang };
         let ready = |err, last| Step::Ready { err, body: Vec::new(), last };
+        let has_keeper = cx.standing().level >= tree::keeper::LEVEL;
+        let flags = keeper::flags(head.code, record).filter(|_| has_keeper && door.config.keeper);
         let step = match check(head.code, record, self.ids()) {
             _ if !is_let_in => {
                 door.refuse(self, cx.now, op::name(head.code), b"", "no id of a scheme listed in zk-demand");
                 ready(code::AUTH_REQUIRED, true)
             }
+            Ok(_) if flags.is_some() => {
+                self.is_keeper = true;
+                Step::Ready { err: code::OK, body: flags.unwrap_or_default(), last: false }
+            }
+            Ok(_) if !has_keeper && tree::keeper::is_in(head.code, record) => {
+                ready(code::UNIMPLEMENTED, true)
+            }
+            Ok(Sort::ManyWatches) => ready(code::BAD_ARGUMENTS, false),
             Ok(Sort::Asked) if head.code == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.board.locals.close(self.id);
                 ready(code::OK, true)
@@ -367,9 +379,16 @@ impl Session {
             pieces.iter().for_each(|piece| self.query(cx, code, piece));
             return Step::Watches(pieces);
         }
-        self.query(cx, code, record);
+        let is_keepers = code == op::MULTI_READ && self.is_keeper;
+        self.query(cx, if is_keepers { own::KEEPER_MULTI_READ } else { code }, record);
         Step::Asked(match code {
-            op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => watched_path(record),
+            op::EXISTS
+            | op::GET_DATA
+            | op::GET_CHILDREN
+            | op::GET_CHILDREN2
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA => watched_path(record),
+            _ if is_keepers && keeper::has_watches(record) => Some(record.into()),
             _ => None,
         })
     }
@@ -444,22 +463,10 @@ impl Session {
         }
         let item = self.answered(door, cx.now);
         let reply = door.heed(self, cx.now, item.code, reply);
-        let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
-        let Step::Asked(note) = item.step else { unreachable!("the first item was asked") };
-        match (item.code, note) {
-            (_, Some(path)) => {
-                let table = match item.code {
-                    op::GET_CHILDREN | op::GET_CHILDREN2 => Kind::Child,
-                    _ => Kind::Data,
-                };
-                if err == code::OK || (item.code == op::EXISTS && err == code::NO_NODE) {
-                    door.watches.add(table, &path, cx.conn, mode::ONCE);
-                    door.count_watches();
-                }
-                wire::write_reply(self.out(cx), item.xid, reply);
-            }
-            (_, None) => wire::write_reply(self.out(cx), item.xid, reply),
+        if let Step::Asked(Some(note)) = item.step {
+            door.watch(cx.conn, item.code, &note, Some(reply));
         }
+        wire::write_reply(self.out(cx), item.xid, reply);
         self.pump(door, cx);
     }
 

@@ -2,6 +2,7 @@
 
 use quorate_realms::tree::acl::{self, Ids};
 use quorate_realms::tree::jute::{Malformed, Reader};
+use quorate_realms::tree::keeper::Listing;
 use quorate_realms::tree::ops::{Change, Part, Parts, Watched, op};
 
 /// A request's class determines which other requests can be issued along with it.
@@ -46,6 +47,8 @@ pub enum Sort {
     Unknown,
     /// The request has an ACL that is too long to check on every access.
     LongList,
+    /// A `multiRead` that asks for more watches than one turn can set.
+    ManyWatches,
 }
 
 pub fn is_table(code: i32) -> bool {
@@ -61,6 +64,9 @@ pub fn is_list(code: i32) -> bool {
             | op::GET_ALL_CHILDREN_NUMBER
             | op::GET_EPHEMERALS
             | op::MULTI_READ
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA
+            | op::LIST_RECURSIVE
     )
 }
 
@@ -76,7 +82,10 @@ pub fn class_of(code: i32) -> Class {
         | op::SET_WATCHES
         | op::SET_WATCHES2
         | op::GET_EPHEMERALS
-        | op::GET_ALL_CHILDREN_NUMBER => Class::Read,
+        | op::GET_ALL_CHILDREN_NUMBER
+        | op::FILTERED_LIST
+        | op::LIST_WITH_DATA
+        | op::LIST_RECURSIVE => Class::Read,
         _ => Class::Write,
     }
 }
@@ -111,7 +120,8 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
         | op::CREATE_TTL
         | op::DELETE
         | op::SET_DATA
-        | op::SET_ACL => {
+        | op::SET_ACL
+        | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => {
             if Change::read(code, &mut reader)?.is_some_and(|change| has_long_list(&change, ids)) {
                 return Ok(Sort::LongList);
             }
@@ -141,6 +151,12 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
             if !Parts::check(record)? && Parts::new(record).next().is_some() {
                 return Err(Malformed::Multi(op::CREATE));
             }
+            if super::keeper::has_many_watches(record) {
+                return Ok(Sort::ManyWatches);
+            }
+        }
+        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
+            Listing::read(code, &mut reader)?;
         }
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
             Watched::read(&mut reader)?;

@@ -7,6 +7,7 @@ use quorate_state::{Command, Wants};
 use super::acl::Ids;
 use super::jute::Reader;
 use super::ops::{Parts, kind, op};
+use super::read::own;
 use super::store::{PATH_MAX, table, with_key};
 use super::{Tree, paths};
 
@@ -51,14 +52,14 @@ impl Tree {
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
         let Some((_, rest)) = query.get(8..).and_then(Ids::take) else { return };
         let (code, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
-        if code == Ok(op::MULTI_READ) {
+        if matches!(code, Ok(op::MULTI_READ | own::KEEPER_MULTI_READ)) {
             return Parts::new(record)
                 .filter_map(|part| part.ok()?.path())
                 .for_each(|path| self.want_node(path, wants));
         }
         let Some(path) = first_path(record) else { return };
         self.want_node(path, wants);
-        if matches!(code, Ok(op::GET_CHILDREN | op::GET_CHILDREN2)) {
+        if matches!(code, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)) {
             let [from, end] =
                 [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
             // The listing's first slice is short. A longer one continues on a picture.

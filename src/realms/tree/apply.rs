@@ -7,16 +7,17 @@ use quorate_state::{Command, Envelope};
 use super::acl::{self, Ids, perm};
 use super::changes::{Change as Event, Lists};
 use super::jute::{Malformed, Reader, Stat, Write};
+use super::keeper::{self, Pruning};
 use super::node::{Head, Kind};
-use super::ops::{Change, SetAcl, SetData, Versioned, code, kind, op};
-use super::run::Run;
+use super::ops::{Change, SetAcl, SetData, Versioned, code, kind, op, op_of};
+use super::run::{Run, Task};
 use super::session::Session;
 use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota};
 use crate::{Effects, Flow, Stamp};
 
 /// Scanning this many bytes of an ACL counts as one record's work. An `ip` entry has about twenty bytes.
-const ACL_BYTES_PER_VISIT: usize = 64;
+pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// Buffers that keep their capacity from command to command.
 #[derive(Default)]
@@ -141,7 +142,7 @@ impl Tree {
         let envelope = &command.envelope;
         let parsed =
             Request::of(at, command, self.zxid + 1).ok_or(Malformed::Short).and_then(|(request, record)| {
-                let change = match i32::from(envelope.kind) {
+                let change = match op_of(envelope.kind) {
                     op::MULTI | op::RECONFIG => None,
                     code => {
                         Some(Change::read(code, &mut Reader::new(record))?.ok_or(Malformed::Multi(code))?)
@@ -164,20 +165,37 @@ impl Tree {
             None if i32::from(envelope.kind) == op::RECONFIG => self.reply(code::RECONFIG_DISABLED, effects),
             None => self.multi(record, effects),
             Some(change) => {
-                let outcome = self.change(&request, &change, &mut effects.changes);
-                match outcome {
-                    // Only the client's own node needs the reply.
-                    Ok(_) if !effects.is_wanted() => {}
-                    Ok(done) => {
-                        self.reply(code::OK, effects);
-                        self.write_done(i32::from(envelope.kind), &done, &mut effects.reply);
-                    }
-                    Err(err) => {
-                        self.reply(err, effects);
-                        if err == code::NO_AUTH {
-                            acl::note(change.path().unwrap_or_default(), &mut effects.reply);
-                        }
-                    }
+                let mut pruning = Pruning::default();
+                if !self.change_alone(&request, op_of(envelope.kind), &change, &mut pruning, effects) {
+                    self.task = Task::Prune(pruning);
+                }
+            }
+        }
+        true
+    }
+
+    /// Applies a change that is not part of a multi, and writes its reply. Returns false if it needs another turn.
+    #[inline]
+    pub(super) fn change_alone(
+        &mut self,
+        request: &Request<'_>,
+        code: i32,
+        change: &Change<'_>,
+        pruning: &mut Pruning,
+        effects: &mut Effects,
+    ) -> bool {
+        match self.change(request, change, pruning, &mut effects.changes) {
+            None => return false,
+            // Only the client's own node needs the reply.
+            Some(Ok(_)) if !effects.is_wanted() => {}
+            Some(Ok(done)) => {
+                self.reply(code::OK, effects);
+                self.write_done(code, &done, &mut effects.reply);
+            }
+            Some(Err(err)) => {
+                self.reply(err, effects);
+                if err == code::NO_AUTH {
+                    acl::note(change.path().unwrap_or_default(), &mut effects.reply);
                 }
             }
         }
@@ -207,7 +225,7 @@ impl Tree {
         match done {
             Done::Created { stat } => {
                 out.put_bytes(&self.scratch.path);
-                if code != op::CREATE {
+                if !matches!(code, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
                     stat.write(out);
                 }
             }
@@ -216,15 +234,33 @@ impl Tree {
         }
     }
 
-    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged.
-    pub fn change(&mut self, request: &Request<'_>, change: &Change<'_>, events: &mut Vec<u8>) -> Outcome {
-        match change {
+    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Only the deletion of a subtree may
+    /// return `None`: call it again in the next turn, with the same `pruning`.
+    pub fn change(
+        &mut self,
+        request: &Request<'_>,
+        change: &Change<'_>,
+        pruning: &mut Pruning,
+        events: &mut Vec<u8>,
+    ) -> Option<Outcome> {
+        Some(match change {
             Change::Create(create) => self.create(request, create, events),
             Change::Delete(delete) => self.delete(request, delete, events),
             Change::SetData(set) => self.set_data(request, set, events),
             Change::SetAcl(set) => self.set_acl(request, set),
             Change::Check(check) => self.check(request, check),
-        }
+            Change::CheckAbsent(check) => keeper::absent(self.check(request, check)).map(|()| Done::Nothing),
+            Change::CheckStat(check, stat) => self.check_stat(request, check, stat),
+            Change::TryDelete(delete) => {
+                keeper::tried(self.delete(request, delete, events)).map(|()| Done::Nothing)
+            }
+            Change::DeleteTree(path, limit) => {
+                let outcome =
+                    self.prune(request, path.unwrap_or_default(), *limit, pruning, events).transpose()?;
+                *pruning = Pruning::default();
+                outcome
+            }
+        })
     }
 
     pub fn allow(&self, list: u32, perms: i32, ids: Ids<'_>) -> Result<(), i32> {
@@ -261,7 +297,14 @@ impl Tree {
     }
 
     /// Removes a childless znode and records the event.
-    fn unlink(&mut self, path: &[u8], node: &Head, mut parent: Head, zxid: u64, events: &mut Vec<u8>) {
+    pub(super) fn unlink(
+        &mut self,
+        path: &[u8],
+        node: &Head,
+        mut parent: Head,
+        zxid: u64,
+        events: &mut Vec<u8>,
+    ) {
         let (list, parent_list) = (self.store.acl_list(node.acl), self.store.acl_list(parent.acl));
         Event::Deleted { path, list, parent_list }.write(&mut self.scratch.lists, events);
         let held = self.store.node(path).and_then(|node| node.data()).map_or(0, <[u8]>::len);
@@ -313,7 +356,7 @@ impl Tree {
         Ok(Done::Stat(head.stat(data.as_deref())))
     }
 
-    fn check(&self, request: &Request<'_>, check: &Versioned<'_>) -> Outcome {
+    pub(super) fn check(&self, request: &Request<'_>, check: &Versioned<'_>) -> Outcome {
         let path = check.path.unwrap_or_default();
         self.store.spend(1);
         if !paths::is_valid(path) {

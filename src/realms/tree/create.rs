@@ -5,6 +5,7 @@ use quorate_base::planted::{self, Bug};
 use super::acl::{self, perm};
 use super::apply::{Done, Outcome, Request};
 use super::changes::Change as Event;
+use super::jute::Stat;
 use super::node::{Head, Kind};
 use super::ops::{Create, code, op};
 use super::store::PATH_MAX;
@@ -64,6 +65,10 @@ impl Tree {
         if asked.contains(&0) {
             return Err(code::BAD_ARGUMENTS);
         }
+        let may_exist = create.op == op::CREATE_IF_NOT_EXISTS;
+        if may_exist && mode.sequential {
+            return Err(code::BAD_ARGUMENTS);
+        }
         let parent_path = &asked[..slash];
         acl::fix_up(create.acl, request.ids, request.level, &mut self.scratch.list)?;
         let mut parent = self.head(parent_path)?;
@@ -81,7 +86,11 @@ impl Tree {
             return Err(code::BAD_ARGUMENTS);
         }
         if self.store.node(&self.scratch.path).is_some() {
-            return Err(code::NODE_EXISTS);
+            return if may_exist {
+                Ok(Done::Created { stat: Stat::default() })
+            } else {
+                Err(code::NODE_EXISTS)
+            };
         }
         if matches!(parent.kind, Kind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);

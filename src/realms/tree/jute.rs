@@ -40,8 +40,12 @@ impl<'a> Reader<'a> {
         Ok(*chunk)
     }
 
+    pub fn byte(&mut self) -> Result<u8> {
+        Ok(self.chunk::<1>()?[0])
+    }
+
     pub fn bool(&mut self) -> Result<bool> {
-        Ok(self.chunk::<1>()?[0] != 0)
+        Ok(self.byte()? != 0)
     }
 
     pub fn i32(&mut self) -> Result<i32> {

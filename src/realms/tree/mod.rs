@@ -15,6 +15,7 @@ mod create;
 mod export;
 pub mod import;
 pub mod jute;
+pub mod keeper;
 pub mod model;
 pub mod multi;
 mod node;
@@ -222,7 +223,7 @@ impl Realm for Tree {
             CREATE_TTL,
             RECONFIG,
         ];
-        OWN_KINDS.contains(&kind) || CLIENT.contains(&kind.into())
+        OWN_KINDS.contains(&kind) || CLIENT.contains(&kind.into()) || keeper::is_op(ops::op_of(kind))
     }
 
     fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {

@@ -1,6 +1,9 @@
 //! A simple model of the tree realm, with which the simulator checks the real one. It keeps every version of every znode,
 //! computes counts on demand, and uses neither tables nor ACL numbers.
 
+mod keeper;
+mod limits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -10,9 +13,10 @@ use quorate_state::{Command, Envelope};
 
 use super::acl::{self, Ids, perm};
 use super::jute::{Malformed, Reader, Stat, Write};
+use super::keeper::{absent, expect_stat, tried};
 use super::node::Kind;
-use super::ops::{Change, Create, Part, Parts, SetAcl, SetData, Versioned, code, kind, op};
-use super::quota::{self, Track};
+use super::ops::{Change, Create, Part, Parts, SetAcl, SetData, Versioned, code, kind, op, op_of};
+use super::quota;
 use super::read::event;
 use super::session::{Session, Sessions};
 use super::{Settings, multi, paths};
@@ -251,29 +255,6 @@ impl Model {
         self.written.clear();
     }
 
-    /// The nearest path at or above this one that has a quota.
-    fn governor<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
-        let mut at = path;
-        while !at.is_empty() {
-            if self.at(&quota::beside(at, quota::LIMITS), u64::MAX).is_some() {
-                return Some(at);
-            }
-            at = paths::split(at).0;
-        }
-        None
-    }
-
-    fn check_quota(&self, path: &[u8], bytes: i64, count: i64) -> Result<(), i32> {
-        let Some(at) = self.governor(path).filter(|_| self.settings.enforce_quota) else { return Ok(()) };
-        let Ok(limits) = self.node(&quota::beside(at, quota::LIMITS)) else { return Ok(()) };
-        let (limits, used) = (Track::parse(limits.data()), self.usage(at));
-        let exceeds = |more: i64, used: i64, limit: i64| more != 0 && limit >= 0 && used + more > limit;
-        match exceeds(count, used.0, limits.count_hard) || exceeds(bytes, used.1, limits.bytes_hard) {
-            true => Err(code::QUOTA_EXCEEDED),
-            false => Ok(()),
-        }
-    }
-
     // Commands.
 
     pub fn apply(&mut self, at: &Stamp, command: &Command<'_>) {
@@ -330,8 +311,8 @@ impl Model {
             // The disks were full.
             Some(_) if refused > 0 => Err(code::SYSTEM_ERROR),
             Some(_) if i32::from(kind) == op::MULTI => Ok(self.multi(&by, record)),
-            Some(_) => match Change::read(kind.into(), &mut Reader::new(record)) {
-                Ok(Some(change)) => self.change(&by, &change, kind.into()),
+            Some(_) => match Change::read(op_of(kind), &mut Reader::new(record)) {
+                Ok(Some(change)) => self.change(&by, &change, op_of(kind)),
                 _ => Err(code::MARSHALLING_ERROR),
             },
         };
@@ -388,6 +369,15 @@ impl Model {
                 allow(&node.list, perm::READ, by.ids)?;
                 expect(node.stat.version, *version).map(|()| Vec::new())
             }
+            Change::CheckAbsent(check) => {
+                absent(self.change(by, &Change::Check(*check), shown)).map(|()| Vec::new())
+            }
+            Change::CheckStat(check, stat) => {
+                self.change(by, &Change::Check(*check), shown)?;
+                expect_stat(&self.node(check.path.unwrap_or_default())?.stat(), stat).map(|()| Vec::new())
+            }
+            Change::TryDelete(delete) => tried(self.delete(by, delete)).map(|()| Vec::new()),
+            Change::DeleteTree(path, limit) => self.delete_tree(by, path.unwrap_or_default(), *limit),
         }
     }
 
@@ -400,8 +390,10 @@ impl Model {
         if matches!(create.flags, 2 | 3 | 6) {
             path.extend_from_slice(format!("{:010}", parent.created).as_bytes());
         }
+        let mut out = Vec::new();
+        out.put_bytes(&path);
         if self.node(&path).is_ok() {
-            return Err(code::NODE_EXISTS);
+            return if shown == op::CREATE_IF_NOT_EXISTS { Ok(out) } else { Err(code::NODE_EXISTS) };
         }
         if matches!(parent.kind, Kind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
@@ -424,9 +416,7 @@ impl Model {
             ..Stat::default()
         };
         let node = Node { stat, data: create.data.map(Into::into), list: list.into(), kind, created: 0 };
-        let mut out = Vec::new();
-        out.put_bytes(&path);
-        if shown != op::CREATE {
+        if !matches!(shown, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
             node.stat().write(&mut out);
         }
         self.tell(Watched::Data, event::CREATED, &path, &node.list);

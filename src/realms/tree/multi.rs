@@ -6,6 +6,7 @@ use super::Tree;
 use super::acl;
 use super::apply::Request;
 use super::jute::Write;
+use super::keeper::Pruning;
 use super::ops::{Change, Part, Parts, code, op};
 use super::quota;
 use super::run::Task;
@@ -21,6 +22,8 @@ pub struct Multi {
     /// Where results and changes begin.
     results: usize,
     events: usize,
+    /// The progress of the current part, if it deletes a subtree.
+    pruning: Pruning,
 }
 
 impl Tree {
@@ -33,7 +36,14 @@ impl Tree {
         effects.reply.put_i32(code::OK);
         let (results, events) = (effects.reply.len(), effects.changes.len());
         self.store.begin();
-        self.task = Task::Multi(Multi { done: 0, count: 0, failed: None, results, events });
+        self.task = Task::Multi(Multi {
+            done: 0,
+            count: 0,
+            failed: None,
+            results,
+            events,
+            pruning: Pruning::default(),
+        });
     }
 
     /// Executes as many parts as the turn allows. Returns true when the multi has finished.
@@ -52,7 +62,11 @@ impl Tree {
             }
             let Some(part) = parts.next() else { break };
             let Ok(Part::Change(change)) = part else { unreachable!("checked when it began") };
-            match self.change(request, &change, &mut effects.changes) {
+            let Some(outcome) = self.change(request, &change, &mut multi.pruning, &mut effects.changes)
+            else {
+                return false;
+            };
+            match outcome {
                 Ok(_) if !effects.is_wanted() => {}
                 Ok(done) => {
                     let code = code_of(&change);
@@ -102,11 +116,16 @@ pub fn code_of(change: &Change<'_>) -> i32 {
     match change {
         // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.
         Change::Create(create) if create.op == op::CREATE && create.flags < 4 => op::CREATE,
+        Change::Create(create) if create.op == op::CREATE_IF_NOT_EXISTS => create.op,
         Change::Create(_) => op::CREATE2,
         Change::Delete(_) => op::DELETE,
         Change::SetData(_) => op::SET_DATA,
         Change::SetAcl(_) => op::SET_ACL,
         Change::Check(_) => op::CHECK,
+        Change::CheckAbsent(_) => op::CHECK_NOT_EXISTS,
+        Change::CheckStat(..) => op::CHECK_STAT,
+        Change::TryDelete(_) => op::TRY_REMOVE,
+        Change::DeleteTree(..) => op::REMOVE_RECURSIVE,
     }
 }
 

@@ -1,7 +1,8 @@
 //! Operation codes and the request records that the realm executes, as clients send them.
 
 use super::acl::Ids;
-use super::jute::{Malformed, Reader, Result};
+use super::jute::{Malformed, Reader, Result, Stat};
+use super::keeper::Listing;
 
 macro_rules! ops {
     ($($(#[$doc:meta])* $name:ident = $code:literal $text:literal,)*) => {
@@ -49,6 +50,15 @@ ops! {
     SET_WATCHES2 = 105 "setWatches2",
     ADD_WATCH = 106 "addWatch",
     WHO_AM_I = 107 "whoAmI",
+    /// This and the next seven are ClickHouse Keeper's: see `keeper`.
+    FILTERED_LIST = 500 "filteredList",
+    CHECK_NOT_EXISTS = 501 "checkNotExists",
+    CREATE_IF_NOT_EXISTS = 502 "createIfNotExists",
+    REMOVE_RECURSIVE = 503 "removeRecursive",
+    CHECK_STAT = 504 "checkStat",
+    TRY_REMOVE = 505 "tryRemove",
+    LIST_WITH_DATA = 506 "filteredListWithStatsAndData",
+    LIST_RECURSIVE = 507 "listRecursive",
     CLOSE_SESSION = -11 "closeSession",
     /// Clients never send this code. They open sessions with a handshake.
     OPEN_SESSION = -10 "createSession",
@@ -56,7 +66,13 @@ ops! {
     ERROR = -1 "error",
 }
 
-/// The kinds of commands that only the server generates. Client operations use their opcode as the kind.
+/// The opcode of a client's command. Its kind is the lowest byte of the opcode.
+pub fn op_of(kind: u8) -> i32 {
+    let of_keeper = i32::from(kind) + 256;
+    if (op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).contains(&of_keeper) { of_keeper } else { kind.into() }
+}
+
+/// The kinds of commands that only the server generates.
 pub mod kind {
     /// Payload: timeout in ms, i32. The reply is the new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
@@ -114,8 +130,8 @@ pub fn adds(kind: u8, payload: &[u8]) -> bool {
     use op::*;
     let adds =
         |change: &Change<'_>| matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_));
-    match i32::from(kind) {
-        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | SET_DATA | SET_ACL => true,
+    match op_of(kind) {
+        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | CREATE_IF_NOT_EXISTS | SET_DATA | SET_ACL => true,
         MULTI => Ids::take(payload).is_some_and(|(_, record)| {
             Parts::new(record).any(|part| matches!(part, Ok(Part::Change(change)) if adds(&change)))
         }),
@@ -173,21 +189,33 @@ pub enum Change<'a> {
     SetData(SetData<'a>),
     SetAcl(SetAcl<'a>),
     Check(Versioned<'a>),
+    /// Fails if the znode exists in this version.
+    CheckAbsent(Versioned<'a>),
+    /// Also compares the fields of the Stat that are not -1.
+    CheckStat(Versioned<'a>, Stat),
+    /// Succeeds without an effect if the znode is missing, has another version or has children.
+    TryDelete(Versioned<'a>),
+    /// Deletes a znode and its descendants, unless they are more than this number.
+    DeleteTree(Option<&'a [u8]>, u32),
 }
 
 impl<'a> Change<'a> {
     /// Reads the record of `code` off `reader`; `None` for a code that changes nothing by itself.
     pub fn read(code: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
+        let versioned =
+            |reader: &mut Reader<'a>| Ok(Versioned { path: reader.bytes()?, version: reader.i32()? });
         Ok(Some(match code {
-            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => Change::Create(Create {
-                op: code,
-                path: reader.bytes()?,
-                data: reader.bytes()?,
-                acl: reader.acl_vector()?,
-                flags: reader.i32()?,
-                ttl: if code == op::CREATE_TTL { reader.i64()? } else { -1 },
-            }),
-            op::DELETE => Change::Delete(Versioned { path: reader.bytes()?, version: reader.i32()? }),
+            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
+                Change::Create(Create {
+                    op: code,
+                    path: reader.bytes()?,
+                    data: reader.bytes()?,
+                    acl: reader.acl_vector()?,
+                    flags: reader.i32()?,
+                    ttl: if code == op::CREATE_TTL { reader.i64()? } else { -1 },
+                })
+            }
+            op::DELETE => Change::Delete(versioned(reader)?),
             op::SET_DATA => Change::SetData(SetData {
                 path: reader.bytes()?,
                 data: reader.bytes()?,
@@ -198,17 +226,24 @@ impl<'a> Change<'a> {
                 acl: reader.acl_vector()?,
                 version: reader.i32()?,
             }),
-            op::CHECK => Change::Check(Versioned { path: reader.bytes()?, version: reader.i32()? }),
+            op::CHECK => Change::Check(versioned(reader)?),
+            op::CHECK_NOT_EXISTS => Change::CheckAbsent(versioned(reader)?),
+            op::CHECK_STAT => Change::CheckStat(versioned(reader)?, Stat::read(reader)?),
+            op::TRY_REMOVE => Change::TryDelete(versioned(reader)?),
+            op::REMOVE_RECURSIVE => Change::DeleteTree(reader.bytes()?, reader.i32()? as u32),
             _ => return Ok(None),
         }))
     }
-}
 
-impl<'a> Change<'a> {
     pub fn path(&self) -> Option<&'a [u8]> {
         match self {
             Change::Create(create) => create.path,
-            Change::Delete(versioned) | Change::Check(versioned) => versioned.path,
+            Change::Delete(versioned)
+            | Change::Check(versioned)
+            | Change::CheckAbsent(versioned)
+            | Change::CheckStat(versioned, _)
+            | Change::TryDelete(versioned) => versioned.path,
+            Change::DeleteTree(path, _) => *path,
             Change::SetData(set) => set.path,
             Change::SetAcl(set) => set.path,
         }
@@ -227,13 +262,28 @@ pub enum Part<'a> {
     Change(Change<'a>),
     GetData(Watched<'a>),
     GetChildren(Watched<'a>),
+    /// Only Keeper's clients put these two into a multi.
+    Exists(Watched<'a>),
+    List(Listing<'a>),
 }
 
 impl<'a> Part<'a> {
     pub fn path(&self) -> Option<&'a [u8]> {
         match self {
             Part::Change(change) => change.path(),
-            Part::GetData(read) | Part::GetChildren(read) => read.path,
+            Part::GetData(read) | Part::GetChildren(read) | Part::Exists(read) => read.path,
+            Part::List(listing) => listing.of.path,
+        }
+    }
+
+    /// The opcode of the result.
+    pub fn code(&self) -> i32 {
+        match self {
+            Part::Change(change) => super::multi::code_of(change),
+            Part::GetData(_) => op::GET_DATA,
+            Part::GetChildren(_) => op::GET_CHILDREN,
+            Part::Exists(_) => op::EXISTS,
+            Part::List(listing) => listing.op,
         }
     }
 }
@@ -274,6 +324,10 @@ impl<'a> Parts<'a> {
         let part = match code {
             op::GET_DATA => Part::GetData(Watched::read(&mut self.reader)?),
             op::GET_CHILDREN => Part::GetChildren(Watched::read(&mut self.reader)?),
+            op::EXISTS => Part::Exists(Watched::read(&mut self.reader)?),
+            op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
+                Part::List(Listing::read(code, &mut self.reader)?)
+            }
             op::SET_ACL => return Err(Malformed::Multi(code)),
             _ => match Change::read(code, &mut self.reader)?.ok_or(Malformed::Multi(code))? {
                 // ZooKeeper rejects these during decoding.

@@ -32,6 +32,16 @@ pub fn path_of(key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&key[at + 1..]);
 }
 
+/// The prefix of the keys of a znode's children.
+pub fn children_start(path: &[u8]) -> Vec<u8> {
+    [if is_root(path) { &[] } else { path }, &[0]].concat()
+}
+
+/// The prefixes of the keys of a znode's descendants. In this order, each znode comes after its parent.
+pub fn descendants_starts(path: &[u8]) -> Vec<Vec<u8>> {
+    if is_root(path) { vec![Vec::new()] } else { vec![children_start(path), [path, b"/"].concat()] }
+}
+
 /// ZooKeeper accepts both "" and "/" for the root.
 pub fn is_root(path: &[u8]) -> bool {
     path.is_empty() || path == b"/"

@@ -9,6 +9,7 @@ use super::acl::Ids;
 use super::jute::Reader;
 use super::node::Node;
 use super::ops::op;
+use super::read::own;
 use super::session::{self, Session};
 use super::store::table;
 use crate::{Flow, Mark};
@@ -30,7 +31,14 @@ impl Tree {
     pub fn picture(&self, query: &[u8], visits: usize) -> Option<Arc<Picture>> {
         let (_, rest) = Ids::take(query.get(8..)?)?;
         match Reader::new(rest).i32().ok()? {
-            op::GET_CHILDREN | op::GET_CHILDREN2 | op::GET_ALL_CHILDREN_NUMBER | op::MULTI_READ => {
+            op::GET_CHILDREN
+            | op::GET_CHILDREN2
+            | op::GET_ALL_CHILDREN_NUMBER
+            | op::MULTI_READ
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA
+            | op::LIST_RECURSIVE
+            | own::KEEPER_MULTI_READ => {
                 Some(Arc::new(Picture { tree: Tree::of(self.store.view(), self.zxid), visits }))
             }
             _ => None,

@@ -9,6 +9,7 @@
 
 use super::acl::{self, Ids, perm};
 use super::jute::{Malformed, Reader, Write, strings};
+use super::keeper::Listing;
 use super::multi::{end, failure, header};
 use super::node::Node;
 use super::ops::{Part, Parts, Watched, code, op};
@@ -33,6 +34,8 @@ pub mod own {
     pub const DUMP: i32 = 1002;
     /// Reads `/zookeeper/config` for a `reconfig`: the client's write permission (a bool), the data and the Stat.
     pub const CONFIG: i32 = 1003;
+    /// A `multiRead` that is answered in Keeper's format, in which a failed part keeps its opcode and has no body.
+    pub const KEEPER_MULTI_READ: i32 = 1004;
 }
 
 /// The fixed cost of a query, in visits.
@@ -146,9 +149,15 @@ impl Tree {
                 }
             }
             op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(Refusal::Malformed)?, ids, out)?,
-            op::MULTI_READ => {
+            op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
                 let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                if !self.multi_read(reader.rest(), ids, place, &mut mark.visits, out)? {
+                if !self.list(&Listing::read(code, &mut reader)?, ids, place, &mut mark.visits, out)? {
+                    return Ok(Flow::Again);
+                }
+            }
+            op::MULTI_READ | own::KEEPER_MULTI_READ => {
+                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
+                if !self.multi_read(code, reader.rest(), ids, place, &mut mark.visits, out)? {
                     return Ok(Flow::Again);
                 }
             }
@@ -197,7 +206,7 @@ impl Tree {
         Ok(Flow::Done)
     }
 
-    fn readable(&self, path: &[u8], perms: i32, ids: Ids<'_>) -> Result<Node<'_>, i32> {
+    pub(super) fn readable(&self, path: &[u8], perms: i32, ids: Ids<'_>) -> Result<Node<'_>, i32> {
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
         self.allow(node.acl(), perms, ids)?;
         Ok(node)
@@ -243,6 +252,7 @@ impl Tree {
     /// Returns false if it needs another turn.
     fn multi_read(
         &self,
+        format: i32,
         record: &[u8],
         ids: Ids<'_>,
         place: &mut Resume,
@@ -255,42 +265,45 @@ impl Tree {
         }
         let mut parts = Parts::new(&record[place.part..]);
         loop {
-            let (start, goes_on) = (out.len(), !place.key.is_empty());
-            if *visits == 0 || start - place.start > ANSWER_MAX {
-                return Ok(start - place.start > ANSWER_MAX);
+            let before = out.len();
+            if *visits == 0 || before - place.start > ANSWER_MAX {
+                return Ok(before - place.start > ANSWER_MAX);
             }
             let Some(part) = parts.next() else { break };
             let part = part?;
-            let result = match part {
-                Part::GetData(read) => {
-                    header(op::GET_DATA, code::OK, out);
-                    path_of(read).and_then(|path| Ok(self.get_data(path, ids, out)?))
+            if place.key.is_empty() {
+                place.part_start = before - place.start;
+                header(part.code(), code::OK, out);
+            }
+            let path = part.path().ok_or(Refusal::Malformed)?;
+            let is_through = match part {
+                Part::GetData(_) => self.get_data(path, ids, out).map(|()| true),
+                Part::Exists(_) => {
+                    self.readable(path, perm::READ, ids).map(|node| node.stat().write(out)).map(|()| true)
                 }
-                Part::GetChildren(read) => {
-                    if !goes_on {
-                        header(op::GET_CHILDREN, code::OK, out);
-                    }
-                    match path_of(read).and_then(|path| Ok(self.get_children(path, ids, place, visits, out)?))
-                    {
-                        Ok(None) => return Ok(false),
-                        result => result.map(drop),
-                    }
+                Part::GetChildren(_) => {
+                    self.get_children(path, ids, place, visits, out).map(|node| node.is_some())
                 }
+                Part::List(listing) => self.list(&listing, ids, place, visits, out),
                 Part::Change(_) => return Err(Refusal::Malformed),
             };
-            match result {
-                Ok(()) => {}
-                Err(Refusal::Code(err)) => {
-                    out.truncate(start);
-                    failure(err, out);
+            match is_through {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(err) => {
+                    out.truncate(place.start + place.part_start);
+                    match format {
+                        op::MULTI_READ => failure(err, out),
+                        _ => header(part.code(), err, out),
+                    }
                     if err == code::NO_AUTH {
                         place.refused.get_or_insert(place.part);
                     }
                 }
-                Err(Refusal::Malformed) => return Err(Refusal::Malformed),
             }
-            place.part = record.len() - parts.rest().len();
-            *visits = visits.saturating_sub(1 + (out.len() - start) / BYTES_PER_VISIT);
+            (place.part, place.pass) = (record.len() - parts.rest().len(), 0);
+            place.key.clear();
+            *visits = visits.saturating_sub(1 + out.len().saturating_sub(before) / BYTES_PER_VISIT);
         }
         end(out);
         if let Some(part) = place.refused {

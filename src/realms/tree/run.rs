@@ -7,7 +7,10 @@ use quorate_state::Command;
 
 use super::apply::Request;
 use super::changes::Change as Event;
+use super::jute::Reader;
+use super::keeper::Pruning;
 use super::multi::Multi;
+use super::ops::{Change, op};
 use super::{Tree, paths, quota};
 use crate::{Effects, Stamp};
 
@@ -34,6 +37,8 @@ pub enum Task {
         own: BTreeSet<Vec<u8>>,
     },
     Multi(Multi),
+    /// Deleting a subtree.
+    Prune(Pruning),
 }
 
 impl Tree {
@@ -52,6 +57,13 @@ impl Tree {
                 let (request, record) =
                     Request::of(at, command, self.zxid).expect("it was parsed when it began");
                 self.multi_on(&request, record, multi, effects)
+            }
+            Task::Prune(pruning) => {
+                let parsed = Request::of(at, command, self.zxid).and_then(|(request, record)| {
+                    Some((request, Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??))
+                });
+                let (request, change) = parsed.expect("it was parsed when it began");
+                self.change_alone(&request, op::REMOVE_RECURSIVE, &change, pruning, effects)
             }
         };
         if through {

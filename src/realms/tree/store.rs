@@ -413,13 +413,13 @@ impl Store {
     }
 
     /// Visits the znodes whose keys extend the prefix `start`, resuming from `place` and charging each to `visits`. Returns true
-    /// when it has finished. Otherwise it has visited at least one znode.
-    fn visit(
+    /// when it has finished. Otherwise it has visited at least one znode. `each` returns its own cost in visits.
+    pub fn visit(
         &self,
         start: &[u8],
         place: &mut Resume,
         visits: &mut usize,
-        mut each: impl FnMut(&mut Resume, Key<'_>, Node<'_>),
+        mut each: impl FnMut(&mut Resume, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
         let from =
             if place.key.is_empty() { Bound::Included(start) } else { Bound::Excluded(&place.key[..]) };
@@ -428,8 +428,8 @@ impl Store {
                 break;
             }
             if key.len() > start.len().max(1) {
-                each(place, key, Node::new(record));
-                *visits = visits.saturating_sub(1 + key.len() / BYTES_PER_VISIT);
+                let cost = each(place, key, Node::new(record));
+                *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
                 if *visits == 0 {
                     key.copy_to(&mut place.key);
                     return false;
@@ -448,19 +448,17 @@ impl Store {
         visits: &mut usize,
         mut each: impl FnMut(&[u8]),
     ) -> bool {
-        let mut start = if paths::is_root(path) { Vec::new() } else { path.to_vec() };
-        start.push(0);
-        let mut name = Vec::new();
+        let (start, mut name) = (paths::children_start(path), Vec::new());
         self.visit(&start, place, visits, |_, key, _| {
             key.copy_to(&mut name);
             each(&name[start.len()..]);
+            0
         })
     }
 
     /// Visits a znode's children after the name `after`, until `each` returns false.
     pub fn children_after(&self, path: &[u8], after: &[u8], mut each: impl FnMut(&[u8], Node<'_>) -> bool) {
-        let mut start = if paths::is_root(path) { Vec::new() } else { path.to_vec() };
-        start.push(0);
+        let start = paths::children_start(path);
         let from = [&start, after].concat();
         let mut name = Vec::new();
         // Exclude `from`, which is the root itself or the last child on the previous page.
@@ -474,13 +472,11 @@ impl Store {
 
     /// Counts a znode's descendants and the bytes of their data. See `visit`.
     pub fn below(&self, path: &[u8], place: &mut Resume, visits: &mut usize) -> bool {
-        // The children form one range of keys, and the deeper descendants another.
-        let runs: &[&[u8]] = if paths::is_root(path) { &[&[]] } else { &[b"\0", b"/"] };
-        while let Some(run) = runs.get(place.part) {
-            let start = if paths::is_root(path) { Vec::new() } else { [path, run].concat() };
-            let through = self.visit(&start, place, visits, |place, _, node| {
+        for start in paths::descendants_starts(path).iter().skip(place.part) {
+            let through = self.visit(start, place, visits, |place, _, node| {
                 place.count += 1;
                 place.bytes += node.data().map_or(0, <[u8]>::len) as u64;
+                0
             });
             if !through {
                 return false;

@@ -12,7 +12,8 @@ use quorate_doors::{
 };
 use quorate_pipeline::parcel::Reads;
 use quorate_pipeline::reads_after::ReadsAfter;
-use quorate_realms::tree::{LEVEL, Tree};
+use quorate_realms::tree::Tree;
+use quorate_realms::tree::keeper::LEVEL;
 use quorate_realms::{Effects, Flow, Realm, Stamp};
 use quorate_state::{Command, RealmId};
 

@@ -3,6 +3,7 @@
 mod bad;
 mod bench;
 mod golden;
+mod keeper;
 mod locals;
 mod logins;
 mod long;

@@ -80,14 +80,7 @@ fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
 }
 
 fn multi(code: i32, record: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    for (code, done, record) in [(code, false, record), (-1, true, &[])] {
-        out.put_i32(code);
-        out.put_bool(done);
-        out.put_i32(-1);
-        out.extend_from_slice(record);
-    }
-    out
+    super::talks::multi(&[(code, record.to_vec())])
 }
 
 /// A record that restores every kind of watch on `/hers`, with a last seen zxid of 0.
@@ -103,9 +96,18 @@ fn watches(vectors: usize) -> Vec<u8> {
 fn trial(code: i32) -> Trial {
     use Trial::{Harmless, Refused};
     match code {
-        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER => Refused(create("/hers/new", None), "/hers/new"),
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_IF_NOT_EXISTS => {
+            Refused(create("/hers/new", None), "/hers/new")
+        }
         op::CREATE_TTL => Refused(create("/hers/new", Some(1000)), "/hers/new"),
-        op::DELETE => Refused(number("/hers/child", -1), "/hers/child"),
+        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => {
+            Refused(number("/hers/child", -1), "/hers/child")
+        }
+        op::CHECK_NOT_EXISTS | op::LIST_RECURSIVE => Refused(number("/hers", -1), "/hers"),
+        op::CHECK_STAT => Refused([number("/hers", -1), vec![0xff; 68]].concat(), "/hers"),
+        op::FILTERED_LIST | op::LIST_WITH_DATA => {
+            Refused([read("/hers", true), vec![0, 1, 1]].concat(), "/hers")
+        }
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
             Refused(read("/hers", true), "/hers")
         }

@@ -144,7 +144,18 @@ pub fn read(text: &str, watch: bool) -> Vec<u8> {
     record
 }
 
-fn events(heard: &[Frame]) -> Vec<(i64, i32, String)> {
+pub fn multi(parts: &[(i32, Vec<u8>)]) -> Vec<u8> {
+    let mut record = Vec::new();
+    for (code, part) in parts.iter().chain([&(-1, Vec::new())]) {
+        record.put_i32(*code);
+        record.put_bool(*code == -1);
+        record.put_i32(-1);
+        record.extend_from_slice(part);
+    }
+    record
+}
+
+pub fn events(heard: &[Frame]) -> Vec<(i64, i32, String)> {
     let events = heard.iter().filter(|frame| frame.xid == -1).map(|frame| {
         let mut reader = Reader::new(&frame.body);
         let kind = reader.i32().unwrap();
