@@ -110,6 +110,8 @@ pub struct Apply {
     reads: Answering,
     stateless: bool,
     digest_every: u64,
+    /// The current batch has the first command after a node's start.
+    has_start: bool,
     halted: bool,
     /// Alarms of the kv realm that this process has logged.
     alarms: Vec<Alarm>,
@@ -135,7 +137,7 @@ struct Cursor {
 
 impl Apply {
     /// If there is a base, a snapshot has to be loaded before anything is applied.
-    /// Every `digest_every` batches the replicas compare digests.
+    /// The replicas compare digests every `digest_every` batches, and after the first command of a node that has started.
     pub fn new(
         machine: Machine,
         me: NodeId,
@@ -187,6 +189,7 @@ impl Apply {
             reads: Answering::default(),
             stateless: base.index.0 > 0,
             digest_every,
+            has_start: false,
             halted: false,
             alarms: Vec::new(),
             largest: (Nanos(0), 0, Envelope::default()),
@@ -466,6 +469,7 @@ impl Apply {
             Ok(Applied::Dropped(_)) => false, // The first copy of it had the outcome.
             Err(why) => return Err(why.to_string()),
         };
+        self.has_start |= fresh && sequence == 1;
         let bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
         if bytes > self.largest.1 {
             (self.largest.1, self.largest.2) = (bytes, command.envelope);
@@ -528,7 +532,7 @@ impl Apply {
             self.machine.lead(self.ticks);
         }
         let index = batch.index();
-        if index.0.is_multiple_of(self.digest_every) {
+        if std::mem::take(&mut self.has_start) || index.0.is_multiple_of(self.digest_every) {
             self.lanes.order.0.post(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
         self.last = Base::of(batch.head());

@@ -396,6 +396,20 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     assert_eq!(digests[0], digests[1]);
 }
 
+/// This is what etcd's `InitialCorruptCheck` asks for.
+#[test]
+fn the_first_command_of_a_start_makes_the_replicas_compare_digests() {
+    let mut world = World::of(NodeId(2));
+    (0..3).for_each(|key| world.put(key..=key));
+    while world.apply.applied() < world.last {
+        world.apply.turn(Nanos(0));
+    }
+    let news = std::iter::from_fn(|| world.order.1.take());
+    let compared =
+        news.filter_map(|out| if let ApplyOut::Digest { index, .. } = out { Some(index) } else { None });
+    assert_eq!(compared.collect::<Vec<_>>(), [Index(1)]);
+}
+
 /// Ten clients that listed large nodes, over and over, delayed others' writes by seconds.
 #[test]
 fn no_write_waits_for_a_long_listing() {
