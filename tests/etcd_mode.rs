@@ -251,8 +251,9 @@ fn members_found_a_cluster_and_others_join_it() {
     let joins = member(dir, "d", &all, &["--initial-cluster-state=existing"]);
     let why = fails(&joins);
     assert!(why.contains(&format!("etcdctl member add d --peer-urls={}", url(peers))), "{why}");
-    let added = call(all[0].2, None, "/v3/cluster/member/add", json!({ "peerURLs": [url(peers)] }));
-    assert_eq!(added.expect("a member more")["member"]["peerURLs"][0], url(peers));
+    // As in etcd, the members must have been linked for five seconds.
+    let add = || call(all[0].2, None, "/v3/cluster/member/add", json!({ "peerURLs": [url(peers)] }));
+    assert_eq!(until("a member more", add)["member"]["peerURLs"][0], url(peers));
     nodes.push(start(&joins));
     until("a write by the newcomer, and its name", || {
         put(clients, None)?;

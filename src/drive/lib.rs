@@ -50,6 +50,7 @@ pub use import::import;
 pub use kernel::extras as ring_extras;
 pub use media::Files;
 pub use memory::{heed, touch_ahead, tuning, use_huge_pages};
+pub use probes::start as probe;
 pub use question::{Whom, ask};
 use quorate_pipeline::station::Station;
 pub use reload::Reloader;

@@ -28,6 +28,12 @@ static QUEUE: Mutex<Queue> = Mutex::new(Queue { waiting: VecDeque::new(), thread
 
 /// Returns at once; `done` is called with the result.
 pub fn start(probe: Probe) {
+    if probe.talk.is_long() {
+        let started =
+            std::thread::Builder::new().name("forward".into()).stack_size(STACK).spawn(|| carry_out(probe));
+        return started
+            .map_or_else(|why| tracing::warn!("cannot start a thread to forward a request: {why}"), drop);
+    }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
     if queue.threads < THREADS_MAX {
@@ -60,9 +66,12 @@ enum Line {
 }
 
 fn carry_out(Probe { mut talk, timeout, reach, done }: Probe) {
-    let end = Instant::now() + Duration::from_nanos(timeout.0);
+    let mut end = Instant::now() + Duration::from_nanos(timeout.0);
     let (mut line, mut step, mut buffer) = (Line::None, talk.go_on(Event::Begins), vec![0; 16 << 10]);
     loop {
+        if talk.is_long() {
+            end = Instant::now() + Duration::from_nanos(timeout.0);
+        }
         let left = end.saturating_duration_since(Instant::now());
         step = match step {
             Step::Done(status, output) => return done(status, output),

@@ -25,7 +25,7 @@ use quorate_pipeline::peer::DirKey;
 use quorate_pipeline::stages::LoopStages;
 use quorate_replica::Replica;
 
-use crate::config::Config;
+use crate::config::{Config, Runtime};
 use crate::guard::Guard;
 use crate::keys::KeyRing;
 use crate::names::Resolver;
@@ -73,7 +73,7 @@ pub fn serve_with(
     let mut media = Files::new(dir.clone());
     let opened = open(&config, &params, &mut media)?;
     keep_out::make(&config.data); // Directories of older releases lack these files.
-    tell(&config, &opened);
+    tell(&config, &opened, runtime);
 
     let mut tuning = Tuning { seed: random(), order: OrderLimits::of(&params), ..Tuning::default() };
     (tuning.timing.heartbeat, tuning.timing.patience) = (config.heartbeat, config.patience);
@@ -340,7 +340,7 @@ pub(super) fn journal_error(config: &Config, why: OpenError) -> StartError {
     StartError::Journal { dir: config.data.display().to_string(), why }
 }
 
-fn tell(config: &Config, opened: &Opened) {
+fn tell(config: &Config, opened: &Opened, runtime: Runtime) {
     let report = &opened.report;
     tracing::info!(
         "node {} of cluster {}, incarnation {}, boot {}, {} batches in {} segments, promised epoch {}",
@@ -380,7 +380,7 @@ fn tell(config: &Config, opened: &Opened) {
     if let Some(at) = config.admin {
         tracing::info!("admin door at {at}");
     }
-    tracing::info!("{} loop(s) on {:?}", config.loops.len(), config.runtime);
+    tracing::info!("{} loop(s) on {runtime:?}", config.loops.len());
 }
 
 /// Logs an error if the configuration records another key for this node: other members then refuse it.

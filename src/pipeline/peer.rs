@@ -518,7 +518,11 @@ impl Peers {
         let (mut up, mut longest, mut behind) = (0, 0, false);
         for (id, link) in &self.links {
             let is_up = u64::from(matches!(link.state, LinkState::Up(_)));
-            self.trips.traffic[usize::from(id.0)].is_up.set(is_up);
+            let traffic = &self.trips.traffic[usize::from(id.0)];
+            if traffic.is_up.read() != is_up {
+                traffic.up_since.set(now.0);
+                traffic.is_up.set(is_up);
+            }
             up += is_up;
             longest = longest.max(link.outbox.len());
             behind |= link.in_flight && !link.outbox.is_empty();

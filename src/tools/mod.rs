@@ -50,7 +50,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// `quorate consul agent`: run one server in Consul's place, with Consul's own flags and agent files. A binary with the name
+    /// `quorate consul agent`: run a server or a client agent in Consul's place, with Consul's own flags and agent files. A binary with the name
     /// `consul` does the same.
     #[command(disable_help_flag = true)]
     Consul {

@@ -106,6 +106,13 @@ impl<S: Subscriber> Layer<S> for RecentLines {
     }
 }
 
+/// Raises the limit on open files as far as this process may.
+pub fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let files = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+}
+
 /// Reads keys of this command from a file that a flag of another command names.
 pub fn keys_in(file: &Path, flag: &str) -> Result<config::Args, String> {
     let at = |why: String| format!("{}: {why}; check {flag}", file.display());

@@ -83,6 +83,17 @@ impl<'a, 'h> Headers<'a, 'h> {
         self.has("connection", "close") || is_old && !self.has("connection", "keep-alive")
     }
 
+    /// Appends the headers that a proxy passes on: not those that describe the connection or the framing, nor those in `omitted`.
+    pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted: &[&str]) {
+        let own =
+            ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
+        for header in self.0 {
+            if !own.iter().chain(omitted).any(|name| name.eq_ignore_ascii_case(header.name)) {
+                put_header(out, header.name, header.value);
+            }
+        }
+    }
+
     /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns `None` for ambiguous framing:
     /// two lengths, a signed length, or both a length and chunks.
     pub fn body(self) -> Option<(usize, bool)> {
@@ -256,6 +267,14 @@ pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
         }
     }
     Some(out)
+}
+
+/// Escapes the bytes that may not appear in a path.
+pub fn encoded(path: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
+    path.iter()
+        .map(|byte| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 /// Appends a number in decimal.

@@ -420,6 +420,13 @@ impl<C> Server<C> {
         stream.call
     }
 
+    /// Removes a stream and tells the client that its response is cancelled.
+    pub fn cancel(&mut self, stream: u32, out: &mut Vec<u8>) {
+        if self.close(stream).is_some() {
+            put_reset(out, stream, error::CANCEL);
+        }
+    }
+
     /// The size of a stream's buffered output.
     pub fn unsent_of(&self, stream: u32) -> usize {
         self.at(stream).map_or(0, |at| self.streams[at].unsent())

@@ -89,6 +89,11 @@ pub const FORMS: &[Form] = &[
     form("acl/polic", "<id>|<id>|name/<name>", &[], "@policy"),
     form("acl/role", "<id>|<id>|name/<name>", ACL, "@role"),
     form("acl/templated", "builtin/service|builtin/node|builtin/dns", &[], "@link"),
+    form("acl/auth-method", "<name>", &[], "@method"),
+    form("acl/binding-rule", "<id>", &[("authmethod", "<name>")], "@binding"),
+    form("acl/login", "", &[], "@login"),
+    form("internal/agent/", "", &[], "@node"),
+    form("internal/query/", "", LIST, "@query"),
     form("internal/acl/", "", &[], "@authorize"),
 ];
 
@@ -125,6 +130,11 @@ pub const BODIES: &str = r##"{
     "role": {"Name": "<name>", "Policies?": ["@link"], "ServiceIdentities?": [{"ServiceName": "<name>"}]},
     "token": {"Description?": "<word>", "Policies?": ["@link"], "Roles?": ["@link"], "ExpirationTTL?": "1m",
         "ServiceIdentities?": [{"ServiceName": "<name>"}], "NodeIdentities?": [{"NodeName": "<name>", "Datacenter": "dc1"}]},
+    "method": {"Name": "<name>", "Type": "jwt", "MaxTokenTTL?": "1m", "Config": {"ClaimMappings?": "@meta",
+        "BoundAudiences?": ["<word>"], "JWTValidationPubKeys":
+        ["-----BEGIN PUBLIC KEY-----MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=-----END PUBLIC KEY-----"]}},
+    "binding": {"AuthMethod": "<name>", "BindType": "service|node|role", "BindName": "<name>", "Selector?": "value.a == <name>"},
+    "login": {"AuthMethod": "<name>", "BearerToken": "<word>|eyJhbGciOiJSUzI1NiJ9.e30.<base64>", "Meta?": "@meta"},
     "authorize": [{"Resource": "<resource>", "Segment": "<word>", "Access": "read|write"}],
     "txn": ["@write|@write|@read|@read|@lock|@node_op|@service_op|@check_op"],
     "write": {"KV": {"Verb": "set|set|cas|delete|delete-cas|delete-tree", "Key": "<word>", "Value": "<base64>", "Index?": "#"}},

@@ -19,6 +19,7 @@
 
 mod addresses;
 pub mod exchange;
+pub mod jwt;
 mod link;
 mod pending;
 pub mod probe;

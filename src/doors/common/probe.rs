@@ -19,6 +19,11 @@ pub struct Probe {
 
 pub trait Talk: Send {
     fn go_on(&mut self, event: Event<'_>) -> Step;
+
+    /// A long talk does not share threads with others, and the time limit applies to each of its steps. It must end by itself.
+    fn is_long(&self) -> bool {
+        false
+    }
 }
 
 #[derive(Debug)]

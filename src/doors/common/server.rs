@@ -152,6 +152,12 @@ pub struct Counted {
     pub totals: Box<dyn Fn() -> Totals + Send + Sync>,
 }
 
+impl Debug for Counted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Counted").finish_non_exhaustive()
+    }
+}
+
 /// Counters summed over all lanes and peer links.
 #[derive(Default)]
 pub struct Totals {
@@ -167,6 +173,8 @@ quorate_observe::counters!(
     Traffic {
         /// 1 while the link to it is up.
         is_up: Gauge,
+        /// The monotonic time in nanoseconds at which the link came up.
+        up_since: Gauge,
         /// Bytes from it.
         bytes_in: Total,
         /// Bytes to it.

@@ -9,7 +9,7 @@ use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{NO_TOKEN, State, uuid};
 use serde_json::{Map, Value, json};
 
-use crate::config::{DATACENTER, Guard};
+use crate::config::Guard;
 use crate::context::Context;
 use crate::identities::identity_rules;
 use crate::json::{Object, put_list, put_value};
@@ -26,13 +26,17 @@ fn word(kind: Kind) -> &'static str {
     ["policy", "role", "token"][kind as usize]
 }
 
-/// Writes a policy, role or token as JSON. `names` holds the names of its policies and roles: see `Found::Grant`.
+/// Writes a grant as JSON. `names` holds the names of its policies and roles: see `Found::Grant`.
 pub fn put(out: &mut Vec<u8>, kind: Kind, id: &Id, grant: &Grant<'_>, names: &[u8], shows_secret: bool) {
     let mut object = Object::begin(out);
     let secret = if shows_secret { grant.name } else { HIDDEN };
     let [of_id, of_name] = if kind == Kind::Token { ["AccessorID", "SecretID"] } else { ["ID", "Name"] };
-    object.text(of_id, &uuid(id));
-    object.text(of_name, if kind == Kind::Token { secret } else { grant.name });
+    if kind != Kind::Method {
+        object.text(of_id, &uuid(id));
+    }
+    if kind != Kind::Binding {
+        object.text(of_name, if kind == Kind::Token { secret } else { grant.name });
+    }
     object.fields(grant.body);
     let mut names = Fields(names);
     for (name, ids) in [("Policies", grant.policies), ("Roles", grant.roles)] {
@@ -56,7 +60,13 @@ pub fn put(out: &mut Vec<u8>, kind: Kind, id: &Id, grant: &Grant<'_>, names: &[u
     object.end();
 }
 
-fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
+/// Whether a token or a binding rule belongs to this auth method.
+pub fn is_of_method(grant: &Grant<'_>, method: &str) -> bool {
+    grant.body.contains(&format!(r#""AuthMethod":"{method}""#))
+        && fields(grant.body).get("AuthMethod").is_some_and(|own| own == method)
+}
+
+pub fn block_on(request: &Request, state: &State, reply: &mut Reply) -> Progress {
     reply.block_on(request, state.changed(Topic::Grants), &[Notice::Topic(Topic::Grants as u8)])
 }
 
@@ -77,7 +87,7 @@ fn list(
     let is_asked = |grant: &Grant<'_>| {
         linked("policy", grant.policies)
             && linked("role", grant.roles)
-            && given("authmethod").is_none()
+            && given("authmethod").is_none_or(|name| is_of_method(grant, &name))
             && service.as_deref().is_none_or(|name| {
                 let identities = fields(grant.body).remove("ServiceIdentities").unwrap_or_default();
                 identities.as_array().is_some_and(|all| all.iter().any(|one| one["ServiceName"] == name))
@@ -272,7 +282,13 @@ fn check_name(kind: Kind, name: &str) -> Result<(), &'static str> {
 }
 
 /// Creates or updates a policy or a role.
-fn put_named(kind: Kind, request: &Request, state: &State, ops: &mut Ops) -> WriteResult {
+fn put_named(
+    kind: Kind,
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let (object, id) = parse_request(request, kind)?;
     let fields = object.as_object().expect("the value is an object");
     let titled = if kind == Kind::Policy { "Policy" } else { "Role" };
@@ -295,12 +311,12 @@ fn put_named(kind: Kind, request: &Request, state: &State, ops: &mut Ops) -> Wri
         Kind::Policy => (shapes::POLICY, compile(shapes::text(fields, "Rules").map_err(bad)?), Vec::new()),
         _ => {
             let policies = links(state, Kind::Policy, &object, "Policies")?;
-            (shapes::ROLE, identity_rules(fields, "role"), policies)
+            (shapes::ROLE, identity_rules(fields, "role", context.datacenter()), policies)
         }
     };
     let mut rules = rules.map_err(bad)?;
     let places = shapes::texts(fields, "Datacenters").map_err(bad)?.unwrap_or_default();
-    if !places.is_empty() && !places.contains(&DATACENTER) {
+    if !places.is_empty() && !places.contains(&context.datacenter()) {
         rules.clear(); // The policy applies only to other datacenters.
     }
     if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
@@ -313,10 +329,10 @@ fn put_named(kind: Kind, request: &Request, state: &State, ops: &mut Ops) -> Wri
     Ok(Plan::Commit(shown))
 }
 
-pub fn put_policy(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    put_named(Kind::Policy, request, state, ops)
+pub fn put_policy(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    put_named(Kind::Policy, request, context, state, ops)
 }
 
-pub fn put_role(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    put_named(Kind::Role, request, state, ops)
+pub fn put_role(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    put_named(Kind::Role, request, context, state, ops)
 }

@@ -8,7 +8,6 @@ use quorate_realms::catalog::tables::{Place, key};
 use quorate_realms::catalog::topics::{Notice, Topic};
 use serde_json::{Map, Value};
 
-use crate::config::DATACENTER;
 use crate::context::Context;
 use crate::definitions::Definition;
 use crate::json::{put_list, put_text};
@@ -22,8 +21,12 @@ use crate::request::Request;
 use crate::shapes::{self, decode};
 use crate::{coordinates, rows};
 
-pub fn datacenters(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    put_list(&mut reply.body, [DATACENTER], put_text);
+pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    put_list(
+        &mut reply.body,
+        [context.datacenter()].into_iter().chain(context.config.datacenters.others()),
+        put_text,
+    );
     Ok(Progress::Done)
 }
 
@@ -197,15 +200,58 @@ impl<'a> ServiceParts<'a> {
 }
 
 pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    put_registration(decode(&request.body)?, context.is_here(request.from()), ops)?;
+    let object = decode(&request.body)?;
+    if shapes::get(&object, "SkipNodeUpdate") == true {
+        return Ok(Plan::NeedsState);
+    }
+    put_registration(object, context.datacenter(), context.is_here(request), ops)?;
     Ok(Plan::Commit(respond_true))
 }
 
+/// Handles `SkipNodeUpdate`, which keeps a known node as it is, but creates an unknown one.
+pub fn register_without_node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
+    let object = decode(&request.body)?;
+    if shapes::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
+        put_node_of(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
+    }
+    put_registration(object, context.datacenter(), context.is_here(request), ops)?;
+    Ok(Plan::Commit(respond_true))
+}
+
+fn put_node_of(
+    verb: Verb,
+    object: &mut Map<String, Value>,
+    datacenter: &str,
+    ops: &mut Ops,
+) -> Result<(), Refused> {
+    object.entry("Datacenter").or_insert(datacenter.into());
+    object.insert("Meta".into(), shapes::get(object, "NodeMeta").clone());
+    let text = |name| shapes::text(object, name).map_err(decode_error);
+    let body = shapes::body(shapes::NODE, object).map_err(decode_error)?;
+    let node = Node {
+        name: text("Node")?,
+        id: text("ID")?,
+        address: text("Address")?,
+        body: &body,
+        ..Node::default()
+    };
+    ops.push(&Op::Node(verb, node));
+    Ok(())
+}
+
 /// Appends the operations that register a node, its service and its checks. `is_here` is true for clients on this server's host.
-pub fn put_registration(mut object: Map<String, Value>, is_here: bool, ops: &mut Ops) -> Result<(), Refused> {
-    object.entry("Datacenter").or_insert(DATACENTER.into());
+pub fn put_registration(
+    mut object: Map<String, Value>,
+    datacenter: &str,
+    is_here: bool,
+    ops: &mut Ops,
+) -> Result<(), Refused> {
     let name = shapes::text(&object, "Node").map_err(decode_error)?.to_owned();
-    let id = shapes::text(&object, "ID").map_err(decode_error)?.to_owned();
     let address = shapes::text(&object, "Address").map_err(decode_error)?.to_owned();
     let skips = shapes::get(&object, "SkipNodeUpdate").as_bool().unwrap_or(false);
     let refused = |text: &'static str| Refused::new(500, text);
@@ -216,11 +262,7 @@ pub fn put_registration(mut object: Map<String, Value>, is_here: bool, ops: &mut
         return Err(refused("Must provide address if SkipNodeUpdate is not set"));
     }
     if !skips {
-        let meta = shapes::get(&object, "NodeMeta").clone();
-        object.insert("Meta".into(), meta);
-        let body = shapes::body(shapes::NODE, &object).map_err(decode_error)?;
-        let node = Node { name: &name, id: &id, address: &address, body: &body, ..Node::default() };
-        ops.push(&Op::Node(Verb::Set, node));
+        put_node_of(Verb::Set, &mut object, datacenter, ops)?;
     }
     if let Value::Object(service) = shapes::get(&object, "Service") {
         let parts = ServiceParts::read(service, "Service")?;

@@ -8,20 +8,25 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_door::probe::{Net, Probe};
 use quorate_door::{Addresses, Counted};
+use serde_json::{Map, Value};
 
+use crate::datacenters::Datacenters;
 use crate::inbox::Inbox;
 use crate::secrets::Secrets;
 
 /// The Consul release that this door imitates.
 pub const VERSION: &str = "1.14.11";
 
-/// The only datacenter.
-pub const DATACENTER: &str = "dc1";
-
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     /// This node's name in the catalog. The default is `node-ID`.
     pub name: Option<String>,
+    /// The id of this server's node. The default is derived from the cluster's id.
+    pub node_id: Option<String>,
+    pub node_meta: Map<String, Value>,
+    pub datacenters: Datacenters,
+    /// The port of this server's DNS door, or 0. Agents ask for it.
+    pub dns_port: u16,
     /// Seeds the generator of ids. Each process has a different seed.
     pub seed: u64,
     pub guard: Guard,
@@ -42,7 +47,7 @@ pub struct Config {
     pub found: Arc<Inbox>,
     /// Set when a client requests that this server leave.
     pub leaves: Arc<AtomicBool>,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<OnceLock<Arc<Counted>>>,
     /// The maximum number of connections from one address. 0 means unlimited.
     pub per_address_max: u32,
     pub addresses: Arc<Addresses>,
@@ -58,16 +63,6 @@ pub struct World {
     pub probe: fn(Probe),
     pub wall_ms: fn() -> u64,
     pub read: fn(&Path) -> Result<Vec<u8>, String>,
-}
-
-/// The node's metrics, set once the pipeline has started.
-#[derive(Default)]
-pub struct Metrics(pub(crate) OnceLock<Arc<Counted>>);
-
-impl std::fmt::Debug for Metrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("House")
-    }
 }
 
 /// Whether ACLs are enabled, and the default policy if no rule matches.

@@ -8,7 +8,6 @@ use quorate_realms::catalog::topics::{Notice, Topic};
 use quorate_realms::catalog::{SERVERS, State};
 use serde_json::{Map, Value};
 
-use crate::config::DATACENTER;
 use crate::context::Context;
 use crate::json::{Object, put_list};
 use crate::lists::Source;
@@ -91,7 +90,7 @@ pub fn sort(
 ) -> Progress {
     let Some(mut node) = request.param("near").filter(|node| !node.is_empty()) else { return Progress::Done };
     if node == "_agent" {
-        node = context.host(request.from(), state).name.into();
+        node = context.host(request, state).name.into();
     }
     let Some(near) = Near::new(state, &node) else { return Progress::Done };
     reply.sort(source, |place| Some((near.distance(state, source.node(place)), 0)))
@@ -133,9 +132,9 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     Ok(Progress::Done)
 }
 
-pub fn datacenters(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn datacenters(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let mut object = Object::begin(&mut reply.body);
-    object.text("Datacenter", DATACENTER);
+    object.text("Datacenter", context.datacenter());
     object.text("AreaID", "wan");
     let servers = state.instances(SERVERS);
     let all = servers.filter_map(|(node, _)| state.coordinate(node.name));

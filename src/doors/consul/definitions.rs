@@ -92,6 +92,11 @@ impl Definition {
         })
     }
 
+    /// Whether the check connects to its target or runs a program. A client agent does that for its own checks.
+    pub fn is_probe(&self) -> bool {
+        !self.probe.is_empty() && self.kind != "alias"
+    }
+
     /// Marks a check that was registered from the server's own host. Only such checks may probe the server's loopback.
     pub fn with_origin(mut self, is_here: bool) -> Definition {
         if is_here && !self.probe.is_empty() {

@@ -1,7 +1,5 @@
 //! `/v1/event/`: user events. They are replicated through the log, so all hosts see all events in the same order.
 
-use std::net::IpAddr;
-
 use quorate_base::work;
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::{Event, Id};
@@ -76,11 +74,11 @@ fn fired(request: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<
 }
 
 /// Whether the event's filters match the client's node and one of that node's services.
-fn is_for(event: &Event<'_>, from: IpAddr, context: &Context<'_>, state: &State) -> bool {
+fn is_for(event: &Event<'_>, request: &Request, context: &Context<'_>, state: &State) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
     }
-    let host = context.host(from, state);
+    let host = context.host(request, state);
     let fits = |text: &str, value: &str| pattern::compile(text).is_ok_and(|found| found.is_match(value));
     let has_tag = |tags: &str| {
         let tags: Vec<String> = serde_json::from_str(tags).unwrap_or_default();
@@ -108,7 +106,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
         // A filter costs time even if it rejects the event.
         reply.work += work::RECORD * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
-            && is_for(event, request.from(), context, state)
+            && is_for(event, request, context, state)
             && context.can_read(On::Event, event.name)
     };
     let all: Vec<Event<'_>> = state.events().filter(is_selected).collect();

@@ -3,7 +3,6 @@
 use quorate_base::sum::hash128;
 use serde_json::{Map, Value, json};
 
-use crate::config::DATACENTER;
 use crate::context::Context;
 use crate::json::put_value;
 use crate::policies::compile;
@@ -103,7 +102,7 @@ impl Template {
 }
 
 /// Whether `name` is valid in a service or node identity.
-fn is_identity(name: &str) -> bool {
+pub fn is_identity(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let ends = [name.bytes().next(), name.bytes().last()];
     (1..=256).contains(&name.len())
@@ -112,7 +111,7 @@ fn is_identity(name: &str) -> bool {
 }
 
 /// Compiles the rules of a token's or role's identities and templated policies. Errors call the owner `what`.
-pub fn identity_rules(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>, String> {
+pub fn identity_rules(object: &Map<String, Value>, what: &str, datacenter: &str) -> Result<Vec<u8>, String> {
     let nothing = Map::new();
     let all = |name| {
         let all = shapes::get(object, name).as_array().map_or(&[][..], Vec::as_slice);
@@ -149,7 +148,7 @@ pub fn identity_rules(object: &Map<String, Value>, what: &str) -> Result<Vec<u8>
     let mut rules = Vec::new();
     for (template, name, places) in is {
         let text = Template::find(template)?.filled(name)?;
-        if places.is_empty() || places.contains(&DATACENTER) {
+        if places.is_empty() || places.contains(&datacenter) {
             rules.extend(compile(&text)?);
         }
     }
@@ -208,7 +207,7 @@ mod tests {
             "NodeIdentities": [{ "NodeName": "n1", "Datacenter": "dc1" }],
             "TemplatedPolicies": [{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } }],
         });
-        let rules = identity_rules(object.as_object().unwrap(), "token").unwrap();
+        let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
         let written = Rule::all(&rules).filter(|rule| rule.word == Word::Write);
         let written: Vec<_> =
             written.map(|rule| (rule.on, std::str::from_utf8(rule.name).unwrap())).collect();
@@ -220,7 +219,7 @@ mod tests {
             (json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }), "no such ACL templated policy"),
             (json!({ "TemplatedPolicies": [{ "TemplateName": NODE }] }), "needs a Name"),
         ] {
-            let given = identity_rules(wrong.as_object().unwrap(), "role").unwrap_err();
+            let given = identity_rules(wrong.as_object().unwrap(), "role", "dc1").unwrap_err();
             assert!(given.contains(why), "{given}");
         }
     }

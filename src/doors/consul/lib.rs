@@ -18,29 +18,33 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | doors | `server`, `door`, `dns` |
+//! | doors | `server`, `door`, `dns`; `local`: the registrations of a client agent |
 //! | connections | `session` |
 //! | work shared by a lane | `lane`, `waits` (blocking queries), `long`, `renewals`, `refreshes`, `probes` (health checks) |
 //! | route table | `routes` |
 //! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent`, `operator`, `status` |
-//! | | `acl`, `tokens`, `policies`, `identities`, `queries`, `query_rights`, `query_templates`, `archive`, `absent` |
+//! | | `acl`, `tokens`, `policies`, `identities`, `methods`, `login`, `claims`, `archive`, `absent` |
+//! | | `queries`, `execute`, `prepared`, `query_rights`, `query_templates` |
 //! | support for handlers | `rights`, `host`, `lists`, `rows` (filters), `definitions` (of checks) |
 //! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
-//! | basic types | `config`, `secrets`, `inbox`, `refusal`, `json`, `shapes` (schemas), `records` |
+//! | basic types | `config`, `datacenters`, `secrets`, `inbox`, `refusal`, `json`, `shapes` (schemas), `records` |
 
 mod absent;
 mod acl;
 mod agent;
 pub mod archive;
 mod catalog;
+mod claims;
 mod config;
 mod context;
 mod coordinates;
 mod cursor;
+pub mod datacenters;
 mod definitions;
 pub mod dns;
 mod door;
 mod events;
+mod execute;
 mod health;
 mod host;
 mod identities;
@@ -49,11 +53,15 @@ mod json;
 mod kv;
 mod lane;
 mod lists;
+pub mod local;
 mod log_tail;
+mod login;
 mod long;
+mod methods;
 mod operator;
 mod ops;
 mod policies;
+mod prepared;
 mod probes;
 mod progress;
 mod queries;

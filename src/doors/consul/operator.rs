@@ -30,7 +30,8 @@ fn servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
     let standing = context.standing;
     let server = |member: &'a Member| {
         let id = id_of(standing.cluster, member.node);
-        let name = state.node_by_id(&id).map_or(usual_name(member.node), |node| node.name.into());
+        let name =
+            context.node_of(member.node, state).map_or(usual_name(member.node), |node| node.name.into());
         let answers = state.check(&name, HOST).is_none_or(|check| check.status != CRITICAL);
         Server { id, name, member, leads: standing.leader == Some(member.node), answers }
     };
@@ -153,7 +154,7 @@ fn done(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Ref
 
 pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
     let all = servers(context, state);
-    let mut text = format!("{} errors occurred:\n\t* dc1 (LAN) error: ", all.len() + 1);
+    let mut text = format!("{} errors occurred:\n\t* {} (LAN) error: ", all.len() + 1, context.datacenter());
     text += &format!("{0}/{0} nodes reported failure\n", all.len());
     for server in &all {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);

@@ -68,11 +68,16 @@ pub enum Plan {
     Respond(Box<Reply>),
     /// Reset this timer on the leader, then run the handler again: see `refreshes`.
     Touch(u64),
-    /// The transaction only reads. Dispatch it again as a read: see `routes::action`.
-    ReadOnly,
+    /// Dispatch the request again, to a handler that has the state: see `routes::action`.
+    NeedsState,
 }
 
 impl Plan {
+    /// Resets the timer, or responds if the request has already done so.
+    pub fn touch(request: &Request, timer: u64) -> Plan {
+        if request.touched == timer { Plan::respond("") } else { Plan::Touch(timer) }
+    }
+
     /// Responds with status 200 and this body.
     pub fn respond(json: &str) -> Plan {
         let mut reply = Reply::default();

@@ -2,6 +2,7 @@
 
 use quorate_base::Nanos;
 
+use crate::datacenters::Calls;
 use crate::log_tail::LogTail;
 use crate::refusal::Refused;
 
@@ -19,6 +20,8 @@ pub enum Progress {
     Follow(LogTail),
     /// Send the body as one chunk of an endless response, and call the handler again after this interval.
     Repeat(Nanos),
+    /// Respond with the answer of another datacenter. If there is none, send the reply as it is.
+    Forward(Box<Calls>),
 }
 
 pub type ReadResult = Result<Progress, Refused>;

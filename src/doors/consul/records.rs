@@ -1,5 +1,7 @@
 //! Writes the catalog's records as the JSON objects of Consul's API.
 
+use quorate_realms::catalog::HOST;
+use quorate_realms::catalog::records::CRITICAL;
 use quorate_realms::catalog::records::{Check, Entry, Id, Node, Query, Service, Session};
 use quorate_realms::catalog::uuid;
 use serde_json::{Map, Value};
@@ -8,6 +10,8 @@ use crate::json::{Object, put_base64, put_number, put_text, put_value};
 
 /// Shown in place of a secret to callers who may not write ACLs.
 pub const HIDDEN: &str = "<hidden>";
+/// The output of `serfHealth` for a host that does not respond.
+pub const SILENT: &str = "Agent not live or unreachable";
 
 fn put_indexes(mut object: Object<'_>, create: u64, modify: u64) {
     object.number("CreateIndex", create);
@@ -63,7 +67,8 @@ pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Ser
     object.text("Node", node);
     object.text("CheckID", check.id);
     object.text("Status", check.status);
-    object.text("Output", check.output);
+    let is_dead_agent = check.id == HOST && check.ttl > 0 && check.status == CRITICAL;
+    object.text("Output", if is_dead_agent { SILENT } else { check.output });
     object.text("ServiceID", check.service);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", if service.tags.is_empty() { "[]" } else { service.tags });

@@ -50,11 +50,7 @@ impl Refused {
 
     /// Points the client to the canonical form of its path.
     pub fn redirect(path: &[u8], query: &str) -> Refused {
-        let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
-        let mut to: String = path
-            .iter()
-            .map(|byte| if plain(byte) { (*byte as char).to_string() } else { format!("%{byte:02X}") })
-            .collect();
+        let mut to = http1::encoded(path);
         if !query.is_empty() {
             to = format!("{to}?{query}");
         }

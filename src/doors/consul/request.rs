@@ -8,7 +8,7 @@ use quorate_door::Level;
 use quorate_realms::catalog::rules::{Access, On};
 use quorate_wire::http1::{self, Headers, accepts_gzip, decoded};
 
-use crate::config::DATACENTER;
+use crate::datacenters::FORWARDED;
 use crate::refusal::Refused;
 
 /// The maximum and the default of the `wait` parameter.
@@ -37,11 +37,25 @@ pub struct Endpoint {
 #[derive(Clone, Copy, Debug)]
 pub struct Caller(IpAddr);
 
+/// The header in which a client agent names its node.
+pub const AGENT: &str = "X-Quorate-Agent";
+
+/// How a request has reached this server. Clients can forge this, so it must never widen their permissions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Via {
+    Direct,
+    /// Through the client agent of this node.
+    Agent(String),
+    /// Through a server of another datacenter.
+    Datacenter,
+}
+
 #[derive(Clone, Debug)]
 pub struct Request {
     pub route: Endpoint,
-    /// Set once a transaction has turned out to contain only reads.
-    pub is_read_only_txn: bool,
+    /// Set once the route's handler has turned out to need the state. See `routes::action`.
+    pub needs_state: bool,
+    pub via: Via,
     /// The percent-decoded path. The route's argument starts at `at`.
     pub(super) path: Vec<u8>,
     pub(super) at: usize,
@@ -133,7 +147,7 @@ fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> 
 }
 
 /// Strips the scheme and host, which clients include when they talk to a proxy.
-fn origin_form(target: &str) -> &str {
+pub fn origin_form(target: &str) -> &str {
     let behind = ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
     behind.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |at| &rest[at..]))
 }
@@ -154,7 +168,7 @@ pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
 }
 
 /// Reads the token from `X-Consul-Token` or `Authorization: Bearer`.
-fn token<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
+pub fn token<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
     let bearer = headers.first("authorization").split_at_checked(7);
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     match headers.first("x-consul-token") {
@@ -187,7 +201,12 @@ impl Request {
         let (query, body) = (query.to_owned(), http.body.into_owned());
         let mut request = Request {
             route,
-            is_read_only_txn: false,
+            needs_state: false,
+            via: match http.headers.first(AGENT) {
+                _ if !http.headers.first(FORWARDED).is_empty() => Via::Datacenter,
+                b"" => Via::Direct,
+                node => Via::Agent(String::from_utf8_lossy(node).into()),
+            },
             path,
             at,
             params: split(&query),
@@ -206,9 +225,6 @@ impl Request {
             accepts_text,
             touched: 0,
         };
-        if request.param("dc").is_some_and(|dc| !dc.is_empty() && dc != DATACENTER) {
-            return Err(Refused::new(500, "No path to datacenter"));
-        }
         let shown = request.param("token").filter(|token| !token.is_empty()).map(Cow::into_owned);
         request.token = shown.unwrap_or_else(|| token(http.headers).into_owned());
         request.index = request.number("index").map_err(|_| Refused::new(400, "Invalid index"))?.unwrap_or(0);
@@ -218,6 +234,11 @@ impl Request {
     /// The route's argument: the rest of the path after the route's prefix.
     pub fn key(&self) -> &[u8] {
         &self.path[self.at..]
+    }
+
+    /// The method and the target, for passing the request on.
+    pub fn line(&self) -> String {
+        format!("{} {}?{}", self.route.method, http1::encoded(&self.path), self.query)
     }
 
     /// The route's argument as a string. `missing` is the error text if it is empty.
@@ -327,7 +348,7 @@ impl Request {
     /// caller, path, parameters and encoding. It omits `index` and `wait`.
     pub fn group_key(&self) -> Vec<u8> {
         let encoding = [self.accepts_gzip, self.accepts_text, self.is_old, self.was_missing].map(u8::from);
-        let host = if self.is_by_host() { self.host.0.to_string() } else { String::new() };
+        let host = if self.is_by_host() { format!("{} {:?}", self.host.0, self.via) } else { String::new() };
         let params = self.params().filter(|(name, _)| !matches!(*name, "index" | "wait"));
         let params = params.flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let mut group_key = encoding.to_vec();

@@ -29,7 +29,12 @@ pub fn admit<'a>(
     };
     match on {
         On::Acl | On::Keyring | On::Operator => context.needs(on, access, "")?,
-        On::Agent => context.needs(on, access, context.host(request.from(), state).name)?,
+        On::Agent if request.route.path == "/v1/agent/self" => {
+            let shown = request.param("node").map_or_else(|| context.host(request, state).name, Into::into);
+            context.needs(on, access, shown)?
+        }
+        // The others show or control the server itself.
+        On::Agent => context.needs(on, access, context.own_name())?,
         On::Event if access == Access::ToWrite => context.needs(on, access, request.key())?,
         _ => {}
     }

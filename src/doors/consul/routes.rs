@@ -8,7 +8,7 @@ use quorate_realms::catalog::State;
 use quorate_realms::catalog::rules::Access::*;
 use quorate_realms::catalog::rules::On::*;
 
-use crate::agent::{self, checks, facts, health as local, monitor, services};
+use crate::agent::{self, checks, clients, facts, health as local, monitor, services};
 use crate::context::Context;
 use crate::ops::{Ops, WriteResult};
 use crate::progress::ReadResult;
@@ -16,8 +16,8 @@ use crate::refusal::Refused;
 use crate::reply::Reply;
 use crate::request::{Endpoint, Request, Right};
 use crate::{
-    absent, acl, archive, catalog, coordinates, events, health, identities, kv, operator, queries, sessions,
-    status, tokens, txn,
+    absent, acl, archive, catalog, coordinates, events, execute, health, identities, kv, login, methods,
+    operator, queries, sessions, status, tokens, txn,
 };
 
 #[derive(Debug)]
@@ -173,14 +173,21 @@ pub static ROUTES: &[Route] = &[
     route("GET", "/v1/acl/templated-policies", Right(Acl, ToRead), Local(identities::list)),
     route("GET", "/v1/acl/templated-policy/name/", Right(Acl, ToRead), Local(identities::read)),
     route("POST", "/v1/acl/templated-policy/preview/", Right(Acl, ToRead), Local(identities::preview)),
-    route("GET", "/v1/acl/auth-methods", Right(Acl, ToRead), Local(tokens::none)),
-    route("PUT", "/v1/acl/auth-method", Right(Acl, ToWrite), Local(tokens::no_methods)),
-    route("GET", "/v1/acl/auth-method/", Right(Acl, ToRead), Local(tokens::missing)),
-    route("GET", "/v1/acl/binding-rules", Right(Acl, ToRead), Local(tokens::none)),
-    route("PUT", "/v1/acl/binding-rule", Right(Acl, ToWrite), Local(tokens::no_methods)),
-    route("GET", "/v1/acl/binding-rule/", Right(Acl, ToRead), Local(tokens::missing)),
-    route("POST", "/v1/acl/login", Right(Nothing, ToWrite), Local(tokens::no_methods)),
-    route("POST", "/v1/acl/logout", Right(Nothing, ToWrite), Local(tokens::logout)),
+    route("GET", "/v1/acl/auth-methods", Right(Acl, ToRead), Read(methods::methods)),
+    route("PUT", "/v1/acl/auth-method", Right(Acl, ToWrite), Change(methods::put_method)),
+    route("GET", "/v1/acl/auth-method/", Right(Acl, ToRead), Read(methods::read_method)),
+    route("PUT", "/v1/acl/auth-method/", Right(Acl, ToWrite), Change(methods::put_method)),
+    route("DELETE", "/v1/acl/auth-method/", Right(Acl, ToWrite), Change(methods::delete_method)),
+    route("GET", "/v1/acl/binding-rules", Right(Acl, ToRead), Read(methods::rules)),
+    route("PUT", "/v1/acl/binding-rule", Right(Acl, ToWrite), Change(methods::put_rule)),
+    route("GET", "/v1/acl/binding-rule/", Right(Acl, ToRead), Read(methods::read_rule)),
+    route("PUT", "/v1/acl/binding-rule/", Right(Acl, ToWrite), Change(methods::put_rule)),
+    route("DELETE", "/v1/acl/binding-rule/", Right(Acl, ToWrite), Change(methods::delete_rule)),
+    route("POST", "/v1/acl/login", Right(Nothing, ToWrite), Change(login::login)),
+    route("POST", "/v1/acl/logout", Right(Nothing, ToWrite), Change(login::logout)),
+    route("GET", "/v1/internal/agent/server", Right(Nothing, ToRead), Local(clients::server)),
+    route("PUT", "/v1/internal/agent/heartbeat", Right(Node, ToWrite), Refresh(clients::heartbeat)),
+    route("POST", "/v1/internal/query/execute", Right(Service, ToRead), Read(execute::for_other_datacenter)),
     route("POST", "/v1/internal/acl/authorize", Right(Query, ToRead), Read(tokens::authorize)),
     route("GET", "/v1/agent/host", Right(Operator, ToRead), Local(facts::host)),
     route("GET", "/v1/agent/metrics", Right(Agent, ToRead), Read(facts::metrics)),
@@ -221,7 +228,11 @@ pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, Refused> {
 
 /// The handler of a request.
 pub fn action(request: &Request) -> Action {
-    if request.is_read_only_txn { Read(txn::run_read_only) } else { ROUTES[request.route.index].action }
+    match request.route.path {
+        _ if !request.needs_state => ROUTES[request.route.index].action,
+        "/v1/txn" => Read(txn::run_read_only),
+        _ => Change(catalog::register_without_node),
+    }
 }
 
 fn unknown(path: &[u8]) -> Refused {

@@ -1,6 +1,7 @@
 //! Generates unpredictable token secrets and keeps them out of debug output.
 
 use std::fmt;
+use std::sync::{Arc, RwLock};
 
 use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::uuid;
@@ -13,6 +14,28 @@ pub struct Secrets {
     pub seed: [u8; 32],
     /// The secret of the initial management token. Empty if none is configured.
     pub management: String,
+    /// The token for requests that have none.
+    pub default: SharedToken,
+}
+
+/// A token's secret that can be replaced while the process runs. Empty if there is none.
+#[derive(Clone, Default)]
+pub struct SharedToken(Arc<RwLock<String>>);
+
+impl SharedToken {
+    pub fn get(&self) -> String {
+        self.0.read().expect("no thread panics while holding the lock").clone()
+    }
+
+    pub fn set(&self, secret: &str) {
+        *self.0.write().expect("no thread panics while holding the lock") = secret.into();
+    }
+}
+
+impl fmt::Debug for SharedToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a token")
+    }
 }
 
 impl fmt::Debug for Secrets {

@@ -11,6 +11,7 @@ use quorate_door::probe::Net;
 use quorate_door::{Counted, Host, NodeKeys, Numbered, Places, Worker};
 
 use crate::config::{Config, Guard, World};
+use crate::datacenters::Datacenters;
 use crate::door::Consul;
 use crate::session::Session;
 
@@ -31,6 +32,12 @@ keys! {
         pub consul_acl_initial_management: PathBuf,
         /// Allow `consul acl bootstrap` once more; pass the reset index from its error message
         pub consul_acl_reset: u64,
+        /// The name of this cluster's datacenter; the same on all its servers [default: dc1]
+        pub consul_datacenter: String,
+        /// The Consul HTTP addresses of other datacenters, as NAME=HOST[:PORT] or NAME=https://HOST[:PORT], nearest first. Repeat a
+        /// name for each of its servers [default: none]
+        #[arg(value_delimiter = ',')]
+        pub consul_datacenters: Vec<String>,
         /// `each`: every client host is a catalog node. `one`: all hosts except the servers share one node, for clients behind a
         /// load balancer [default: each]
         pub consul_hosts: Hosts,
@@ -41,6 +48,14 @@ keys! {
         pub consul_check_nets: Nets,
         /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or unlimited on loopback]
         pub consul_per_address: u32,
+    }
+}
+
+impl Args {
+    pub(crate) fn datacenters(&self) -> Result<Datacenters, BadConfig> {
+        let others = self.consul_datacenters.as_deref().unwrap_or_default();
+        Datacenters::new(self.consul_datacenter.as_deref(), others)
+            .map_err(|why| bad("consul-datacenters", why))
     }
 }
 
@@ -88,6 +103,12 @@ impl quorate_door::Server for Server {
         let most = at.into_iter().chain(args.consul_tls).max_by_key(|at| !at.ip().is_loopback());
         let config = Config {
             address: at.map(|at| at.ip()).filter(|ip| !ip.is_unspecified()),
+            datacenters: args.datacenters()?,
+            dns_port: node
+                .args_of::<crate::dns::Args>()
+                .consul_dns
+                .and_then(Listen::at)
+                .map_or(0, |at| at.port()),
             hosts_are_one: args.consul_hosts == Some(Hosts::One),
             nets: args.consul_check_nets.clone().map_or_else(Arc::default, |Nets(nets)| nets),
             scripts: args.consul_script_checks.unwrap_or(false),
@@ -113,6 +134,7 @@ impl quorate_door::Server for Server {
             read: host.read,
         });
         let mut config = Config { seed: (host.random)(), world, ..config.clone() };
+        config.datacenters.probe = Some(host.probe);
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         if let Some(path) = &config.management {
@@ -142,7 +164,7 @@ impl quorate_door::Server for Server {
     }
 
     fn count(&self, metrics: &Arc<Counted>) {
-        let _ = self.0.metrics.0.set(metrics.clone());
+        let _ = self.0.metrics.set(metrics.clone());
     }
 
     /// The worker wakes lane 0 when probe results arrive.

@@ -27,7 +27,7 @@ const DELAY_MAX: u64 = 60 * SECOND;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
-    let own = context.host(request.from(), state);
+    let own = context.host(request, state);
     let node = shapes::text(&object, "Node").map_err(decode_error)?;
     let node = if node.is_empty() { &own.name } else { node };
     with_session(&object, node, |session| {

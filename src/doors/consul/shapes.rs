@@ -97,6 +97,26 @@ pub const TOKEN: &[Field] = &[
     field("NodeIdentities", OmitEmpty(&Any("null"))),
     field("TemplatedPolicies", OmitEmpty(&Any("null"))),
     field("Local", Bool),
+    field("AuthMethod", OmitEmpty(&Text)),
+];
+
+/// An auth method's fields, except `Name`.
+pub const METHOD: &[Field] = &[
+    field("Type", Text),
+    field("DisplayName", OmitEmpty(&Text)),
+    field("Description", OmitEmpty(&Text)),
+    field("MaxTokenTTL", OmitEmpty(&Span)),
+    field("TokenLocality", OmitEmpty(&Text)),
+    field("Config", Any("null")),
+];
+
+/// A binding rule's fields, except `ID`.
+pub const BINDING: &[Field] = &[
+    field("Description", Text),
+    field("AuthMethod", Text),
+    field("Selector", Text),
+    field("BindType", Text),
+    field("BindName", Text),
 ];
 
 const DEFINITION: &[Field] = &[

@@ -39,8 +39,12 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let old = old.transpose()?;
     let policies = links(state, Kind::Policy, &object, "Policies")?;
     let roles = links(state, Kind::Role, &object, "Roles")?;
-    let rules = identity_rules(fields, "token").map_err(bad)?;
-    let body = hashed_body(shapes::TOKEN, &object, &[&policies, &roles]).map_err(bad)?;
+    let rules = identity_rules(fields, "token", context.datacenter()).map_err(bad)?;
+    // Only a login sets `AuthMethod`.
+    let mut shown_fields = fields.clone();
+    let method = old.and_then(|old| super::records::fields(old.body).remove("AuthMethod"));
+    shown_fields.insert("AuthMethod".into(), method.unwrap_or_default());
+    let body = hashed_body(shapes::TOKEN, &shown_fields.into(), &[&policies, &roles]).map_err(bad)?;
     let grant = Grant { policies: &policies, roles: &roles, rules: &rules, body: &body, ..Grant::default() };
     let ends = match text("ExpirationTime")? {
         "" => 0,
@@ -88,6 +92,9 @@ fn clone(request: &Request, path: &[u8], context: &Context<'_>, state: &State, o
     let old = id.and_then(|id| state.grant(Kind::Token, &id)).ok_or(Refused::new(403, NO_TOKEN))?;
     let wanted: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let mut fields = super::records::fields(old.body);
+    if fields.contains_key("AuthMethod") {
+        return Err(bad("Cannot clone a token created from an auth method"));
+    }
     if let Some(about) = wanted["Description"].as_str().filter(|about| !about.is_empty()) {
         fields.insert("Description".into(), about.into());
     }
@@ -196,7 +203,7 @@ pub fn authorize(request: &Request, context: &Context<'_>, _: &State, reply: &mu
     Ok(Progress::Done)
 }
 
-/// Reports ACL replication as disabled, since there is only one datacenter.
+/// Reports ACL replication as disabled, since each datacenter has its own tokens.
 pub fn replication(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let never = "0001-01-01T00:00:00Z";
     let status = json!({
@@ -206,24 +213,4 @@ pub fn replication(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResul
     });
     put_value(&mut reply.body, &status);
     Ok(Progress::Done)
-}
-
-/// Lists auth methods or binding rules, of which there are none.
-pub fn none(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    reply.body.extend_from_slice(b"[]");
-    Ok(Progress::Done)
-}
-
-pub fn missing(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    reply.status = 404;
-    Ok(Progress::Done)
-}
-
-pub fn no_methods(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    let text = "this server has no auth methods, and so no login: make a token with PUT /v1/acl/token";
-    Err(Refused::new(400, text))
-}
-
-pub fn logout(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    Err(Refused::new(403, "Permission denied: token wasn't created via login"))
 }

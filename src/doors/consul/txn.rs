@@ -9,7 +9,6 @@ use quorate_realms::catalog::{State, look};
 use serde_json::{Map, Value};
 
 use crate::catalog::{CheckParts, ServiceParts};
-use crate::config::DATACENTER;
 use crate::context::Context;
 use crate::json::{Object, put_list};
 use crate::kv::VALUE_MAX;
@@ -42,8 +41,8 @@ fn verb(name: &str) -> Option<Verb> {
     })
 }
 
-pub fn run(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let Parsed { only_reads, failures } = read(request, ops)?;
+pub fn run(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    let Parsed { only_reads, failures } = read(request, context, ops)?;
     if !failures.is_empty() {
         let mut reply = Reply::default();
         put_failures(&mut reply, failures.iter().map(|(nth, why)| (*nth, &why[..])));
@@ -51,7 +50,7 @@ pub fn run(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
         return Ok(Plan::Respond(reply.into()));
     }
     ops.report();
-    Ok(if only_reads { Plan::ReadOnly } else { Plan::Commit(finish) })
+    Ok(if only_reads { Plan::NeedsState } else { Plan::Commit(finish) })
 }
 
 struct Parsed {
@@ -61,7 +60,7 @@ struct Parsed {
 }
 
 /// Parses the body and appends its valid operations to `ops`.
-fn read(request: &Request, ops: &mut Ops) -> Result<Parsed, Refused> {
+fn read(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<Parsed, Refused> {
     let bad = |why: String| Refused::new(400, format!("Failed to parse body: {why}"));
     let all: Vec<Value> = match serde_json::from_slice(&request.body) {
         Ok(all) => all,
@@ -95,7 +94,7 @@ fn read(request: &Request, ops: &mut Ops) -> Result<Parsed, Refused> {
         only_reads &= verb.reads_only();
         let done = match kind {
             "KV" => read_key(verb, fields, ops)?,
-            "Node" => read_node(verb, fields, ops)?,
+            "Node" => read_node(verb, fields, context.datacenter(), ops)?,
             "Service" => read_service(verb, fields, ops)?,
             _ => read_check(verb, fields, ops)?,
         };
@@ -144,10 +143,10 @@ fn operand(fields: &Map<String, Value>, name: &str) -> (Map<String, Value>, u64)
     (operand, index)
 }
 
-fn read_node(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+fn read_node(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops: &mut Ops) -> ParsedOp {
     let (mut node, modify) = operand(fields, "Node");
     if shapes::text(&node, "Datacenter").is_ok_and(str::is_empty) {
-        node.insert("Datacenter".into(), DATACENTER.into());
+        node.insert("Datacenter".into(), datacenter.into());
     }
     let text = |name| shapes::text(&node, name).map_err(decode_error);
     let (name, id, address) = (text("Node")?, text("ID")?, text("Address")?);
@@ -223,7 +222,7 @@ pub fn run_read_only(
     reply: &mut Reply,
 ) -> ReadResult {
     let mut ops = Ops::new([0; 16], None);
-    read(request, &mut ops)?;
+    read(request, context, &mut ops)?;
     let (mut found, mut failures) = (Vec::new(), Vec::new());
     for (nth, op) in (0..).zip(ops.all()) {
         let looked = state

@@ -1,9 +1,10 @@
 //! The configuration and constants of the etcd door.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, host_of};
+use quorate_door::Counted;
 use quorate_door::exchange::Exchange;
 use quorate_realms::kv::ops::Allowance;
 
@@ -65,6 +66,10 @@ pub struct Config {
     /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
     /// all.
     pub hosts: Vec<String>,
+    /// Whether to refuse a change of the members that leaves no majority of steady links (`--strict-reconfig-check`).
+    pub is_reconfig_strict: bool,
+    /// The node's counters, set once the pipeline has started. They show which links are up.
+    pub counted: Arc<OnceLock<Arc<Counted>>>,
     /// The way to the node's mover, if it is configured for a move.
     pub exchange: Option<Arc<Exchange>>,
 }
@@ -111,6 +116,8 @@ impl Default for Config {
             allowance: None,
             origins: Vec::new(),
             hosts: Vec::new(),
+            is_reconfig_strict: false,
+            counted: Arc::default(),
             exchange: None,
         }
     }

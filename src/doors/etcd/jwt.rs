@@ -8,8 +8,8 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_base::{der, span};
+use quorate_door::jwt::{Token, public_key};
 use ring::hmac;
-use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
@@ -38,7 +38,7 @@ pub struct Jwt {
 
 enum Key {
     Secret(hmac::Key),
-    Pair { public: UnparsedPublicKey<Vec<u8>>, private: Option<(Arc<dyn SigningKey>, SignatureScheme)> },
+    Pair { public: Vec<u8>, private: Option<(Arc<dyn SigningKey>, SignatureScheme)> },
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,17 +51,16 @@ pub struct Claims {
 /// The default lifetime of a token, in seconds.
 const TTL_S: u64 = 300;
 
-type Pair = (&'static str, SignatureScheme, &'static dyn VerificationAlgorithm);
-static PAIRS: [Pair; 9] = [
-    ("RS256", SignatureScheme::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256),
-    ("RS384", SignatureScheme::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384),
-    ("RS512", SignatureScheme::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512),
-    ("PS256", SignatureScheme::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256),
-    ("PS384", SignatureScheme::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384),
-    ("PS512", SignatureScheme::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512),
-    ("ES256", SignatureScheme::ECDSA_NISTP256_SHA256, &signature::ECDSA_P256_SHA256_FIXED),
-    ("ES384", SignatureScheme::ECDSA_NISTP384_SHA384, &signature::ECDSA_P384_SHA384_FIXED),
-    ("EdDSA", SignatureScheme::ED25519, &signature::ED25519),
+static PAIRS: [(&str, SignatureScheme); 9] = [
+    ("RS256", SignatureScheme::RSA_PKCS1_SHA256),
+    ("RS384", SignatureScheme::RSA_PKCS1_SHA384),
+    ("RS512", SignatureScheme::RSA_PKCS1_SHA512),
+    ("PS256", SignatureScheme::RSA_PSS_SHA256),
+    ("PS384", SignatureScheme::RSA_PSS_SHA384),
+    ("PS512", SignatureScheme::RSA_PSS_SHA512),
+    ("ES256", SignatureScheme::ECDSA_NISTP256_SHA256),
+    ("ES384", SignatureScheme::ECDSA_NISTP384_SHA384),
+    ("EdDSA", SignatureScheme::ED25519),
 ];
 static SECRETS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
@@ -116,14 +115,6 @@ fn seconds(text: &str) -> Option<u64> {
     span.is_multiple_of(1_000_000_000).then_some(span / 1_000_000_000)
 }
 
-/// Extracts the raw public key from a `SubjectPublicKeyInfo`.
-fn bits(info: &[u8]) -> Option<Vec<u8>> {
-    let (_, mut parts) = der::take(&mut &info[..])?;
-    der::take(&mut parts)?;
-    let (_, bits) = der::take(&mut parts)?;
-    Some(bits.get(1..)?.to_vec())
-}
-
 impl Jwt {
     /// `public` and `private` are the contents of the key files.
     pub fn new(
@@ -138,7 +129,7 @@ impl Jwt {
             return Ok(Jwt { method, key, ttl_s, clock });
         }
         let pair = PAIRS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
-        let (_, scheme, algorithm) = *pair;
+        let (_, scheme) = *pair;
         let private = private.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem)
                 .map_err(|why| format!("priv-key cannot be read: {why}"))?;
@@ -147,7 +138,7 @@ impl Jwt {
             if fits { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
         });
         let private = private.transpose()?;
-        let own = private.as_ref().and_then(|key| bits(&key.public_key()?));
+        let own = private.as_ref().and_then(|key| public_key(&key.public_key()?));
         let given = public.map(|pem| {
             let of_certificate = || {
                 let certificate = CertificateDer::from_pem_slice(pem).ok()?;
@@ -156,14 +147,14 @@ impl Jwt {
             let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(of_certificate);
             let info =
                 info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
-            bits(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
+            public_key(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
         });
         let public = match (own, given.transpose()?) {
             (Some(own), Some(given)) if own != given => return Err("pub-key does not match priv-key".into()),
             (own, given) => own.or(given).ok_or("set pub-key or priv-key")?,
         };
         let private = private.map(|key| (key, scheme));
-        let key = Key::Pair { public: UnparsedPublicKey::new(algorithm, public), private };
+        let key = Key::Pair { public, private };
         Ok(Jwt { method, key, ttl_s, clock })
     }
 
@@ -187,32 +178,27 @@ impl Jwt {
 
     /// Returns the claims of a token if its signature is valid and it has not expired.
     pub fn read(&self, token: &[u8]) -> Option<Claims> {
-        let text = std::str::from_utf8(token).ok()?;
-        let (text, signed) = text.rsplit_once('.')?;
-        let head = part(text.split('.').next()?)?;
-        let signed = URL_SAFE_NO_PAD.decode(signed).ok()?;
+        let token = Token::parse(token).filter(|token| token.algorithm == self.method)?;
         let is_good = match &self.key {
-            _ if head["alg"] != self.method => false, // The token must not choose its own algorithm.
-            Key::Secret(key) => hmac::verify(key, text.as_bytes(), &signed).is_ok(),
-            Key::Pair { public, .. } => public.verify(text.as_bytes(), &signed).is_ok(),
+            Key::Secret(key) => hmac::verify(key, token.signed, &token.signature).is_ok(),
+            Key::Pair { public, .. } => token.is_signed_by(public),
         };
-        claims(token).filter(|claims| is_good && (self.clock)() / 1000 < claims.expires_s)
+        claims_of(&token.claims).filter(|claims| is_good && (self.clock)() / 1000 < claims.expires_s)
     }
 }
 
 /// Returns the claims of a token without verifying it.
 pub fn claims(token: &[u8]) -> Option<Claims> {
-    let claims = part(std::str::from_utf8(token).ok()?.split('.').nth(1)?)?;
+    claims_of(&Token::parse(token)?.claims)
+}
+
+fn claims_of(claims: &Value) -> Option<Claims> {
     let expires_s = match &claims["exp"] {
         Value::Null => u64::MAX,
         exp => exp.as_f64()? as u64,
     };
     let username = claims["username"].as_str()?.to_owned();
     Some(Claims { username, revision: claims["revision"].as_f64()? as u64, expires_s })
-}
-
-fn part(text: &str) -> Option<Value> {
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
 /// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to the width of the curve.

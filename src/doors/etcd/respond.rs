@@ -5,6 +5,7 @@ use quorate_door::watch::UNREAD_MAX;
 use quorate_wire::{hpack, json};
 use serde_json::json;
 
+use crate::codec::calls::Method;
 use crate::codec::grpc::{self, Refusal, USER_EMPTY, code};
 use crate::codec::records::Header;
 use crate::codec::v2_response::V2Error;
@@ -76,6 +77,10 @@ impl Session {
             return self.refuse_json(cx, stream, refused);
         }
         let Some(call) = conn.server.call(stream) else { return };
+        // After a part of a message, a client would report trailers as an unexpected end, not as its own deadline.
+        if call.begun && call.method == Method::Range && refused.code == code::DEADLINE_EXCEEDED {
+            return conn.server.cancel(stream, cx.out());
+        }
         let trailers = refused.trailers(call.begun);
         conn.server.finish(stream, &trailers, cx.out());
     }

@@ -168,6 +168,7 @@ impl quorate_door::Server for Server {
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
     fn count(&self, node: &Arc<Counted>) {
+        let _ = self.config.counted.set(node.clone());
         let (node, lanes) = (node.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
         let activity = self.activity.clone();
         self.passwords.show(Box::new(move |text, scrape| {

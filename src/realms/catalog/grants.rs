@@ -1,4 +1,4 @@
-//! Policies, roles and tokens. "Grant" is the common term for all three.
+//! Policies, roles, tokens, auth methods and binding rules. "Grant" is the common term for all of them.
 
 use std::ops::Bound;
 
@@ -18,11 +18,20 @@ pub enum Kind {
     Policy,
     Role,
     Token,
+    /// An auth method. Like the next kind, it needs `LOGIN_LEVEL` and confers no permissions.
+    Method,
+    /// A binding rule. Its name is its id as text.
+    Binding,
 }
 
+/// The feature level that adds auth methods, binding rules, and the verb `CheckIndex` on grants.
+pub const LOGIN_LEVEL: u16 = 3;
+
 impl Kind {
+    pub const ALL: [Kind; 5] = [Kind::Policy, Kind::Role, Kind::Token, Kind::Method, Kind::Binding];
+
     pub(super) fn take(fields: &mut Fields<'_>) -> Option<Kind> {
-        [Kind::Policy, Kind::Role, Kind::Token].get(usize::from(fields.byte()?)).copied()
+        Kind::ALL.get(usize::from(fields.byte()?)).copied()
     }
 }
 
@@ -92,6 +101,18 @@ impl Catalog {
             (Verb::Delete, _) => {
                 self.drop_grant(kind, &id);
                 return Ok(true);
+            }
+            // The request was planned on this version of the grant or, without an id, of all grants.
+            (Verb::CheckIndex, _) => {
+                let found = if id == [0; 16] {
+                    Some(self.state.changed(Topic::Grants))
+                } else {
+                    old.map(|old| old.modify)
+                };
+                return match found == Some(asked.modify) {
+                    true => Ok(true),
+                    false => Err("a concurrent request has changed the ACLs; try again".into()),
+                };
             }
             (Verb::Cas, None) if holder.is_none() && asked.name.len() <= KEY_MAX => {
                 let (ends, span) = match (asked.ends, asked.span / 1_000_000) {

@@ -56,7 +56,7 @@ const fn refused(path: &'static str, flag: &'static str, instead: &'static str) 
     Key { path, flag, is_switch: false, usual: "false", effect: Effect::Refused(instead) }
 }
 
-const MEMBERS: &str = "there is no gossip; -members names the servers";
+const DATACENTERS: &str = "there is no gossip; -datacenters names the servers of other datacenters";
 const TO_STDERR: &str = "the log goes to standard error";
 const ONE_FILE: &str =
     "authorities are read from one file; write those in this directory into one, and name it with ca_file";
@@ -88,12 +88,25 @@ pub const KEYS: &[Key] = &[
     switches("dns_config.enable_truncate", "", |s, v| switch(v, &mut s.truncates)),
     sets("dns_config.node_ttl", "", |s, v| s.node_ttl(v)),
     sets("dns_config.service_ttl", "", |s, v| s.service_ttl(v)),
+    sets("acl.tokens.agent", "", |s, v| text(v, &mut s.agent_token)),
+    sets("datacenter", "datacenter", |s, v| text(v, &mut s.datacenter)),
+    sets("node_id", "node-id", |s, v| s.node_id(v)),
+    sets("node_meta", "node-meta", |s, v| s.node_meta(v)),
+    // For client agents.
+    sets("retry_join", "retry-join", |s, v| list(v, &mut s.join)),
+    sets("start_join", "join", |s, v| list(v, &mut s.join)),
+    switches("enable_local_script_checks", "enable-local-script-checks", |s, v| {
+        switch(v, &mut s.local_scripts)
+    }),
+    switches("leave_on_terminate", "", |s, v| switch(v, &mut s.leaves_on_terminate)),
+    switches("skip_leave_on_interrupt", "", |s, v| switch(v, &mut s.stays_on_interrupt)),
     sets("service", "", |s, v| s.define(v, true)),
     sets("services", "", |s, v| s.define(v, true)),
     sets("check", "", |s, v| s.define(v, false)),
     sets("checks", "", |s, v| s.define(v, false)),
     // Additional to Consul's.
     sets("", "members", |s, v| list(v, &mut s.members)),
+    sets("datacenters", "datacenters", |s, v| s.datacenters(v)),
     sets("", "peer-secret", |s, v| text(v, &mut s.secret)),
     sets("", "quorate-config", |s, v| {
         s.more = v.as_str().map(Into::into);
@@ -141,27 +154,23 @@ pub const KEYS: &[Key] = &[
     idle("tls.internal_rpc", ""),
     idle("tls.grpc", ""),
     idle_switch("tls_prefer_server_cipher_suites", ""),
-    lacks("datacenter", "datacenter", "dc1", "there is one datacenter, dc1"),
-    lacks("primary_datacenter", "", "dc1", "there is one datacenter, dc1"),
+    lacks("primary_datacenter", "", "dc1", "each datacenter has its own tokens and policies"),
+    lacks(
+        "auto_encrypt",
+        "",
+        "",
+        "give each agent tls.defaults.ca_file, and a certificate if servers verify clients",
+    ),
     lacks("domain", "domain", "consul", "names end with .consul"),
     lacks("alt_domain", "alt-domain", "", "names end with .consul"),
-    lacks("node_id", "node-id", "", "a server's id is derived from the cluster's id"),
-    lacks("node_meta", "node-meta", "", "a server's node has no metadata"),
-    lacks("acl.tokens", "", "", "servers need no tokens among themselves"),
+    lacks("acl.tokens", "", "", "only the tokens initial_management, default and agent are used"),
     lacks("encrypt", "encrypt", "", "there is no gossip; servers authenticate each other with -peer-secret"),
     lacks("connect", "", "", "there is no service mesh"),
     lacks("config_entries", "", "", "there is no service mesh"),
     lacks("ui_config", "", "", "there is no web interface"),
     lacks_switch("ui", "ui", "there is no web interface"),
-    lacks_switch(
-        "enable_local_script_checks",
-        "enable-local-script-checks",
-        "files and clients define checks the same way; enable_script_checks allows both",
-    ),
-    lacks("retry_join", "retry-join", "", MEMBERS),
-    lacks("start_join", "join", "", MEMBERS),
-    lacks("retry_join_wan", "retry-join-wan", "", "there is one datacenter, dc1"),
-    lacks("start_join_wan", "join-wan", "", "there is one datacenter, dc1"),
+    lacks("retry_join_wan", "retry-join-wan", "", DATACENTERS),
+    lacks("start_join_wan", "join-wan", "", DATACENTERS),
     lacks("log_file", "log-file", "", TO_STDERR),
     lacks_switch("log_json", "log-json", TO_STDERR),
     lacks_switch("enable_syslog", "syslog", TO_STDERR),
@@ -200,8 +209,6 @@ pub const KEYS: &[Key] = &[
     idle("check_update_interval", ""),
     idle("license_path", ""),
     idle_switch("enable_debug", ""),
-    idle_switch("leave_on_terminate", ""),
-    idle_switch("skip_leave_on_interrupt", ""),
     idle_switch("rejoin_after_leave", "rejoin"),
     idle_switch("disable_update_check", ""),
     idle_switch("disable_anonymous_signature", ""),

@@ -1,4 +1,4 @@
-//! `quorate consul agent`: runs a server in Consul's place, with Consul's own flags and agent files.
+//! `quorate consul agent`: runs a server or a client agent in Consul's place, with Consul's own flags and agent files.
 //!
 //! | file | owns |
 //! |---|---|
@@ -6,8 +6,10 @@
 //! | `keys` | the table: what each key sets |
 //! | `settings` | converts them into a configuration |
 //! | `tls` | the same for certificates |
-//! | `register` | the services and checks that the files define |
+//! | `register` | the services and checks that the files of a server define |
+//! | `client` | the client agent |
 
+mod client;
 mod keys;
 mod raw_settings;
 mod register;
@@ -35,27 +37,40 @@ pub fn run(args: &[String]) -> Result<(), String> {
                 .into());
         }
     };
-    drive::use_huge_pages();
-    let mut plan = match plan(flags) {
-        Ok(plan) => plan,
+    let (settings, warnings) = match read(flags) {
+        Ok(read) => read,
         Err(Stop::Help) => {
             print!("{}", help());
             return Ok(());
         }
         Err(Stop::Refused(why)) => return Err(why),
     };
+    let flags = flags.to_vec();
+    let reread =
+        move || read(&flags).map_err(|stop| if let Stop::Refused(why) = stop { why } else { help() });
+    if !settings.is_server && !settings.is_dev {
+        let plan = client::Plan::of(settings, warnings)?;
+        serve::log(plan.log);
+        plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        return client::run(
+            plan,
+            Box::new(move || reread().and_then(|(settings, warnings)| client::Plan::of(settings, warnings))),
+        );
+    }
+    drive::use_huge_pages();
+    let mut plan = plan(settings, warnings)?;
     serve::log(plan.config.log);
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
     }
     settle(&mut plan)?;
-    let (registrar, flags) = (register::begin(plan.at, plan.definitions), flags.to_vec());
-    let reload = move || match self::plan(&flags) {
-        Ok(plan) => registrar
-            .send(plan.definitions)
-            .map_err(|_| "there is no HTTP port to register services".to_owned()),
-        Err(Stop::Refused(why)) => Err(why),
-        Err(Stop::Help) => Ok(()),
+    let (registrar, token) =
+        (register::begin(plan.at, plan.definitions), plan.config.doors.consul.secrets.default.clone());
+    let reload = move || {
+        let (settings, warnings) = reread()?;
+        let plan = self::plan(settings, warnings)?;
+        token.set(&plan.config.doors.consul.secrets.default.get());
+        registrar.send(plan.definitions).map_err(|_| "there is no HTTP port to register services".to_owned())
     };
     let data = plan.config.data.clone();
     let ended = drive::serve_with(plan.config, None, Some(drive::Reloader::new(Vec::new(), reload)))
@@ -66,19 +81,17 @@ pub fn run(args: &[String]) -> Result<(), String> {
     ended
 }
 
-fn plan(flags: &[String]) -> Result<Plan, Stop> {
-    let raw = raw_settings::read(flags)?;
+/// Returns the settings, and warnings about those without an effect.
+fn read(flags: &[String]) -> Result<(Settings, Vec<String>), Stop> {
     let mut settings = Settings::default();
-    let mut warnings = raw.apply(&mut settings).map_err(Stop::Refused)?;
-    let more = settings
-        .more
-        .as_deref()
-        .map(|file| serve::keys_in(file, "-quorate-config"))
-        .transpose()
-        .map_err(Stop::Refused)?
-        .unwrap_or_default();
+    let warnings = raw_settings::read(flags)?.apply(&mut settings).map_err(Stop::Refused)?;
+    Ok((settings, warnings))
+}
+
+fn plan(settings: Settings, mut warnings: Vec<String>) -> Result<Plan, String> {
+    let more = settings.more.as_deref().map(|file| serve::keys_in(file, "-quorate-config")).transpose()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut plan = settings.plan(more, cores).map_err(Stop::Refused)?;
+    let mut plan = settings.plan(more.unwrap_or_default(), cores)?;
     warnings.append(&mut plan.warnings);
     Ok(Plan { warnings, ..plan })
 }
@@ -112,7 +125,7 @@ fn help() -> String {
         names.collect::<String>()
     };
     format!(
-        "Runs a server in Consul's place, with Consul's own flags and agent files (-config-file, -config-dir).\n\n\
+        "Runs a server (-server) or a client agent in Consul's place, with Consul's own flags and agent files (-config-file, -config-dir).\n\n\
          These are supported, as flags or in files:\n{}\nThese are refused, with an error that names an alternative:\n\
          {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
          of `quorate serve`.\n",

@@ -29,7 +29,7 @@ pub struct Definition {
 }
 
 impl Definition {
-    fn id(&self) -> &str {
+    pub fn id(&self) -> &str {
         let field = |wanted: &str| {
             let (_, value) =
                 self.body.as_object()?.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;

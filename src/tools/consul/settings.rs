@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use quorate_base::keys::{Listen, per_address};
 use quorate_base::span;
 use quorate_base::sum::hash128;
-use quorate_doors::consul::{IN_TLS, LISTENER};
+use quorate_doors::consul::{IN_TLS, LISTENER, datacenters};
 use quorate_doors::native;
 use quorate_drive::config::{self, ByHost, Clients, Config};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::register::{Definition, Place};
 use super::tls::Tls;
@@ -39,9 +39,21 @@ pub struct Settings {
     pub scripts: bool,
     pub has_acl: bool,
     pub policy: String,
-    /// Secrets of two tokens: the management token, and the one with which services of agent files are registered.
+    /// Secrets of two tokens: the management token, and the default for requests that have none.
     pub management: String,
     pub token: String,
+    /// The token of a client agent's own calls.
+    pub agent_token: String,
+    pub datacenter: String,
+    /// The servers of other datacenters, as `NAME=ADDRESS`.
+    pub datacenters: Vec<String>,
+    pub id: Option<String>,
+    pub meta: Map<String, Value>,
+    /// The servers that a client agent knows at first.
+    pub join: Vec<String>,
+    pub local_scripts: bool,
+    pub leaves_on_terminate: bool,
+    pub stays_on_interrupt: bool,
     pub only_passing: bool,
     pub truncates: bool,
     pub node_ttl: Option<u32>,
@@ -80,6 +92,15 @@ impl Default for Settings {
             policy: "allow".into(),
             management: String::new(),
             token: String::new(),
+            agent_token: String::new(),
+            datacenter: datacenters::DEFAULT.into(),
+            datacenters: Vec::new(),
+            id: None,
+            meta: Map::new(),
+            join: Vec::new(),
+            local_scripts: false,
+            leaves_on_terminate: true,
+            stays_on_interrupt: false,
             only_passing: false,
             truncates: false,
             node_ttl: None,
@@ -144,6 +165,43 @@ impl Settings {
         Ok(())
     }
 
+    pub fn node_id(&mut self, value: &Value) -> Set {
+        let id = value.as_str().ok_or("is not a string")?.to_ascii_lowercase();
+        let is_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
+        self.id = is_uuid.then_some(id);
+        if is_uuid || value == "" { Ok(()) } else { Err("is not a UUID".into()) }
+    }
+
+    /// Takes an object, or `KEY:VALUE` from the command line.
+    pub fn node_meta(&mut self, value: &Value) -> Set {
+        if let Some(pair) = value.as_str() {
+            let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
+            self.meta.insert(key.into(), value.into());
+            return Ok(());
+        }
+        for (key, value) in value.as_object().ok_or("is not an object")? {
+            self.meta
+                .insert(key.clone(), value.as_str().map_or_else(|| value.to_string(), Into::into).into());
+        }
+        Ok(())
+    }
+
+    /// Takes an object with the addresses for each name, or `NAME=ADDRESS,...` from the command line.
+    pub fn datacenters(&mut self, value: &Value) -> Set {
+        let Some(all) = value.as_object() else { return list(value, &mut self.datacenters) };
+        for (name, addresses) in all {
+            let mut own = Vec::new();
+            list(addresses, &mut own)?;
+            self.datacenters.extend(own.iter().map(|address| format!("{name}={address}")));
+        }
+        Ok(())
+    }
+
+    pub fn log_level(&self) -> String {
+        Some(self.log.to_ascii_lowercase()).filter(|level| level != "err").unwrap_or("error".into())
+    }
+
     /// Verifies the certificates of clients and of servers.
     pub fn verify_all(&mut self, name: &'static str, value: &Value) -> Set {
         self.tls.usual.verify(value)?;
@@ -166,7 +224,7 @@ impl Settings {
     }
 
     /// `own` is an address for this port only.
-    fn place(&self, own: &str, port: i64) -> Result<Listen, String> {
+    pub fn place(&self, own: &str, port: i64) -> Result<Listen, String> {
         if port <= 0 {
             return Ok(Listen::Off);
         }
@@ -212,11 +270,6 @@ pub struct Plan {
 impl Settings {
     /// Checks the settings like `quorate serve`. `more` are the keys of an additional file.
     pub fn plan(mut self, more: config::Args, cores: usize) -> Result<Plan, String> {
-        if !self.is_server && !self.is_dev {
-            return Err("-server is missing. There are no client agents here: every server acts as the agent of all hosts, so \
-                point clients at a server (CONSUL_HTTP_ADDR)"
-                .into());
-        }
         let forgets = self.data.is_empty() && self.is_dev;
         if forgets {
             let name = format!("quorate-consul-{}", std::process::id());
@@ -267,15 +320,22 @@ impl Settings {
                 "ports.http: this port is needed to register the services and checks of agent files; enable it".into()
             );
         }
+        if !self.join.is_empty() {
+            warnings.push(
+                "retry_join has no effect on a server: there is no gossip; -members names the servers".into(),
+            );
+        }
+        if self.local_scripts && !self.scripts {
+            warnings.push("enable_local_script_checks has no effect on a server: enable_script_checks allows all scripts".into());
+        }
+        keys.log = Some(self.log_level());
         keys.data = Some(self.data.into());
         keys.peer_secret = Some(self.secret).filter(|file| !file.is_empty()).map(PathBuf::from);
         keys.plaintext = Some(true);
-        keys.log = Some(match &*self.log.to_ascii_lowercase() {
-            "err" => "error".into(),
-            level => level.into(),
-        });
         let consul = &mut keys.doors.consul;
         consul.consul = Some(http);
+        consul.consul_datacenter = Some(self.datacenter);
+        consul.consul_datacenters = Some(self.datacenters).filter(|all| !all.is_empty());
         consul.consul_script_checks = Some(self.scripts);
         let usual = https.map(per_address).filter(|most| *most > 0);
         consul.consul_per_address = u32::try_from(self.per_address).ok().or(usual);
@@ -310,6 +370,9 @@ impl Settings {
             config.by_host = by_host;
         }
         config.doors.consul.name = Some(self.name).filter(|name| !name.is_empty());
+        (config.doors.consul.node_id, config.doors.consul.node_meta) = (self.id, self.meta);
+        config.doors.consul.secrets.default.set(&self.token);
+        config.doors.consul_dns.token = config.doors.consul.secrets.default.clone();
         let usual_token = if self.token.is_empty() { &self.management } else { &self.token };
         self.definitions.iter_mut().filter(|one| one.token.is_empty()).for_each(|one| {
             one.token.clone_from(usual_token);
@@ -336,120 +399,4 @@ impl Settings {
 }
 
 #[cfg(test)]
-mod tests {
-    use quorate_wire::hcl;
-
-    use super::super::raw_settings::{RawSettings, read};
-    use super::*;
-
-    fn plan(flags: &[&str], file: &str) -> Result<Plan, String> {
-        let mut settings = Settings::default();
-        let mut raw = RawSettings::default();
-        raw.add(&hcl::parse(file).unwrap(), "");
-        let mut warnings = raw.apply(&mut settings)?;
-        let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-        let raw = read(&flags).map_err(|why| format!("{why:?}"))?;
-        warnings.extend(raw.apply(&mut settings)?);
-        let mut plan = settings.plan(config::Args::default(), 2)?;
-        plan.warnings.splice(..0, warnings);
-        Ok(plan)
-    }
-
-    #[test]
-    fn an_agents_file_becomes_a_configuration() {
-        let file = r#"
-            server = true
-            data_dir = "/d"
-            node_name = "one"
-            ports { http = 1, dns = -1, grpc = 5 }
-            acl = { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }
-            dns_config { service_ttl { "*" = "5s" }, max_stale = "1s" }
-            telemetry { prometheus_retention_time = "1h" }
-            check { id = "up", name = "up", ttl = "10s", service_id = "web" }
-            service { name = "web", port = 80, token = "own", check { http = "http://x", interval = "1s" } }
-            ui_config { enabled = true }
-            colour = "red"
-        "#;
-        let plan = plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-        assert_eq!(
-            plan.at,
-            Some(Place::Tcp("127.0.0.1:7".parse().unwrap())),
-            "a flag counts more than a file"
-        );
-        assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
-        assert_eq!((plan.config.log, &plan.config.data), (tracing::Level::ERROR, &PathBuf::from("/d")));
-        let consul = &plan.config.doors.consul;
-        assert_eq!((consul.name.as_deref(), &*consul.secrets.management), (Some("one"), "root"));
-        let all: Vec<_> = plan.definitions.iter().map(|one| (one.path, &*one.token)).collect();
-        assert_eq!(all, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
-        assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
-        assert_eq!(
-            plan.warnings,
-            ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"]
-        );
-    }
-
-    #[test]
-    fn several_servers_know_each_other_by_name() {
-        let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
-        let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
-        let on = |at: &str| plan(&[&flags[..], &[at][..]].concat(), "").unwrap().config;
-        let (one, two) = (on("10.0.0.1"), on("10.0.0.2"));
-        assert_eq!((one.node.0, two.node.0, one.cluster), (1, 2, two.cluster));
-        assert!(one.cluster.is_some());
-    }
-
-    #[test]
-    fn https_is_served_with_the_certificates_that_consul_had() {
-        let https = |file: &str| {
-            let plan = plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
-            let at = plan.config.listen.iter().find(|(by, _)| *by == IN_TLS).map(|(_, at)| at.port());
-            assert_eq!((at, &plan.warnings[..]), (Some(8501), &[][..]));
-            let paths = plan.config.by_host.unwrap().clients.unwrap();
-            let [cert, key] = [&paths.cert, &paths.key].map(|file| file.display().to_string());
-            (cert, key, paths.ca.map(|ca| ca.display().to_string()), paths.is_strict)
-        };
-        let files = "cert_file = \"c\", key_file = \"k\", ca_file = \"a\", verify_outgoing = true";
-        let wanted = |cert: &str, ca: Option<&str>, is_strict| {
-            (cert.to_string(), "k".to_string(), ca.map(str::to_owned), is_strict)
-        };
-        assert_eq!(https(files), wanted("c", None, false));
-        assert_eq!(https(&format!("{files}, verify_incoming_https = true")), wanted("c", Some("a"), false));
-        let within = |more: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {more} }}");
-        assert_eq!(https(&within("grpc { use_auto_cert = true }")), wanted("c", Some("a"), false));
-        let own = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
-        assert_eq!(https(&within(own)), wanted("own", None, true));
-        let twice = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {own} }}");
-        assert_eq!(https(&twice), wanted("own", None, true));
-    }
-
-    #[test]
-    fn invalid_settings_are_refused_with_a_remedy() {
-        for (flags, file, remedy) in [
-            (&["-data-dir=d"][..], "", "CONSUL_HTTP_ADDR"),
-            (&["-server"], "", "data_dir cannot be empty"),
-            (&["-server", "-data-dir=d", "-bootstrap-expect=3"], "", "-members"),
-            (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
-            (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
-            (&["-dev", "-https-port=8501"], "key_file = \"k\"", "tls.defaults.cert_file is missing"),
-            (
-                &["-dev", "-https-port=1"],
-                "cert_file = \"c\", key_file = \"k\", verify_incoming = true",
-                "ca_file is",
-            ),
-            (&["-dev"], "tls { defaults { ca_path = \"/ca\" } }", "into one"),
-            (
-                &["-dev", "-bind=10.0.0.1", "-members=1=10.0.0.1:1,2=10.0.0.2:1"],
-                "verify_outgoing = true",
-                "node-ID.quorate",
-            ),
-            (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
-            (&["-dev", "-colour=red"], "", "-help"),
-        ] {
-            let why = plan(flags, file).map(|plan| plan.at).unwrap_err();
-            assert!(why.contains(remedy), "{flags:?} {file}: {why}");
-        }
-        let dev = plan(&["-dev", "-ui"], "").unwrap();
-        assert!(dev.forgets && dev.at == Some(Place::Tcp("127.0.0.1:8500".parse().unwrap())));
-    }
-}
+mod tests;

@@ -98,7 +98,7 @@ pub const FLAGS: &[Flag] = &[
     idle_switch("enable-grpc-gateway"),
     idle("raft-read-timeout"),
     idle("raft-write-timeout"),
-    idle("feature-gates"),
+    Flag { usual: "InitialCorruptCheck=true", ..idle("feature-gates") },
     // Clustering.
     sets("initial-advertise-peer-urls", |s, v| urls::set(v, &mut s.advertise_peers)),
     sets("initial-cluster", |s, v| s.some(v, |s| &mut s.cluster)),
@@ -130,7 +130,7 @@ pub const FLAGS: &[Flag] = &[
     idle("discovery-cacert"),
     idle("discovery-user"),
     idle("discovery-password"),
-    idle_switch("strict-reconfig-check"),
+    switches("strict-reconfig-check", |s, v| s.switch(v, |s| &mut s.is_reconfig_strict)),
     idle_switch("pre-vote"),
     sets("auto-compaction-retention", |s, v| s.text(v, |s| &mut s.retention)),
     sets("auto-compaction-mode", |s, v| {
@@ -209,7 +209,8 @@ pub const FLAGS: &[Flag] = &[
     idle("distributed-tracing-sampling-rate"),
     // Features.
     idle("corrupt-check-time"),
-    idle_switch("initial-corrupt-check"),
+    // The members always compare their digests after a start.
+    switches("initial-corrupt-check", |_, _| Ok(())),
     idle_switch("compact-hash-check-enabled"),
     idle("compact-hash-check-time"),
     idle("compaction-batch-limit"),

@@ -71,11 +71,7 @@ pub fn run(command: &str, flags: &[String]) -> Result<(), String> {
     {
         return Err(format!("--endpoints names {at}, which is this proxy itself"));
     }
-    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    let _ = rustix::process::setrlimit(
-        rustix::process::Resource::Nofile,
-        rustix::process::Rlimit { current: files.maximum, ..files },
-    );
+    serve::allow_many_files();
     tracing::info!(
         "{} at {at}",
         if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" }

@@ -60,6 +60,7 @@ pub struct Settings {
     pub token_ttl_s: Option<u64>,
     pub streams_max: Option<u64>,
     pub forces: bool,
+    pub is_reconfig_strict: bool,
     /// Settings that are also keys of `quorate serve`.
     pub keys: config::Args,
     /// A file with more such keys.
@@ -94,6 +95,7 @@ impl Default for Settings {
             token_ttl_s: None,
             streams_max: None,
             forces: false,
+            is_reconfig_strict: true,
             keys: config::Args::default(),
             more: None,
         }
@@ -333,6 +335,7 @@ impl Settings {
         config.listen_unix = unix;
         let ttl_s = self.token_ttl_s.filter(|ttl_s| *ttl_s > 0).unwrap_or(300);
         config.doors.etcd.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
+        config.doors.etcd.is_reconfig_strict = self.is_reconfig_strict;
         let streams = &mut config.doors.etcd.streams_max;
         *streams = self
             .streams_max

@@ -42,8 +42,11 @@ pub fn run(args: Args) -> Result<(), String> {
     if servers.is_empty() {
         servers.push(usual_name(config.node));
     }
-    let (catalog, importer) = read(&args.file, Importer::new(servers, false, args.sessions))
-        .map_err(|why| format!("{}: {why}", args.file.display()))?;
+    let (catalog, importer) = read(
+        &args.file,
+        Importer::new(&config.doors.consul.datacenters.own, servers, false, args.sessions).without_login(),
+    )
+    .map_err(|why| format!("{}: {why}", args.file.display()))?;
     let view = Machine::with_catalog(catalog).freeze(Index(1));
     let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
     println!("{} up to index {}", counted(&importer.taken), importer.last_index);

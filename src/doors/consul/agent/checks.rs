@@ -16,7 +16,7 @@ use crate::progress::ReadResult;
 use crate::records::put_check;
 use crate::refusal::{Refused, decode_error};
 use crate::reply::Reply;
-use crate::request::Request;
+use crate::request::{Request, Via};
 use crate::rows;
 use crate::shapes::{self, decode};
 
@@ -43,13 +43,15 @@ impl Draft<'_> {
     /// Appends the registration. An existing check keeps its status and output.
     pub fn push(
         &self,
+        request: &Request,
         context: &Context<'_>,
         host: &Host,
         state: &State,
         ops: &mut Ops,
     ) -> Result<(), Refused> {
         let Definition { kind, ttl, grace, ref probe, .. } = *self.definition;
-        admit(kind, context, host)?;
+        let is_agents = matches!(request.via, Via::Agent(_)) && self.definition.is_probe();
+        let probe = if is_agents { "" } else { admit(kind, context, host).map(|()| &**probe)? };
         let mut shown = Map::new();
         for (name, value) in [
             ("Name", self.name),
@@ -100,10 +102,16 @@ fn admit(kind: &str, context: &Context<'_>, host: &Host) -> Result<(), Refused> 
     Err(Refused::new(500, why))
 }
 
-pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let object = decode(&request.body)?;
-    let text = |name| shapes::text(&object, name).map_err(decode_error);
-    let (name, status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
+/// The id of a check that is registered by itself.
+pub fn id_of(check: &Map<String, Value>) -> Result<&str, String> {
+    let ids = [shapes::text(check, "ID")?, shapes::text(check, "CheckID")?, shapes::text(check, "Name")?];
+    Ok(ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default())
+}
+
+/// Validates a check that is registered by itself.
+pub fn definition_of(check: &Map<String, Value>) -> Result<Definition, Refused> {
+    let text = |name| shapes::text(check, name).map_err(decode_error);
+    let (name, status) = (text("Name")?, text("Status")?);
     let bad = |why: String| Refused::new(400, why);
     if name.is_empty() {
         return Err(bad("Missing check name".into()));
@@ -111,16 +119,22 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     if !status.is_empty() && !is_status(status) {
         return Err(bad("Bad check status".into()));
     }
-    let definition = Definition::read(&object).map_err(|why| bad(format!("Invalid check: {why}")))?;
+    Definition::read(check).map_err(|why| bad(format!("Invalid check: {why}")))
+}
+
+pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = decode(&request.body)?;
+    let text = |name| shapes::text(&object, name).map_err(decode_error);
+    let (name, status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
+    let definition = definition_of(&object)?;
     let host = context.agent(request, state)?;
     let definition = definition.with_origin(host.is_here);
     if !service.is_empty() && state.service(&host.name, service).is_none() {
         return Err(Refused::new(404, format!("ServiceID {service:?} does not exist")));
     }
     host.register(ops);
-    let ids = [text("ID")?, text("CheckID")?, name];
     let draft = Draft {
-        id: ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default(),
+        id: id_of(&object).map_err(decode_error)?,
         name,
         notes: text("Notes")?,
         status,
@@ -129,7 +143,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
         timeout: &shapes::shown(definition.timeout),
         definition: &definition,
     };
-    draft.push(context, &host, state, ops)?;
+    draft.push(request, context, &host, state, ops)?;
     Ok(Plan::Commit(respond_empty))
 }
 
@@ -181,16 +195,15 @@ fn refresh(
     let (old, output) = (find(request, &host, state)?, cut(output));
     // A timer reset never reaches the realm's permission check, so check here.
     needs_right(&old, context, &host, state)?;
-    if old.ttl == 0 {
+    // An agent also reports the results of the probes that it runs.
+    if old.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
         let text = format!("CheckID {:?} does not have associated TTL", old.id);
         return Err(Refused::new(500, text));
     }
     let check = Check { id: old.id, status, output: &output, ..Check::default() };
     ops.push(&Op::Status(&host.name, check));
     match state.refresh_timer(&host.name, old.id) {
-        Some(timer) if (old.status, old.output) == (status, &output) => {
-            Ok(if request.touched == timer { Plan::respond("") } else { Plan::Touch(timer) })
-        }
+        Some(timer) if (old.status, old.output) == (status, &output) => Ok(Plan::touch(request, timer)),
         _ => Ok(Plan::Commit(respond_empty)),
     }
 }

@@ -116,7 +116,7 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
         gauge("state.nodes", nodes),
         gauge("state.service_instances", instances),
     ];
-    let metrics = context.config.metrics.0.get();
+    let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
         [sample("raft.commitTime", &metrics.disk), sample("raft.fsm.apply", &metrics.apply)].to_vec()
     });

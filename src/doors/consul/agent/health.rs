@@ -77,7 +77,7 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
         Some(service) => {
             context.needs(On::Service, Access::ToRead, service.name)?;
             let health = worst(state, &host.name, service.id);
-            put(&mut reply.body, state, &host.name, &service);
+            put(&mut reply.body, context, state, &host.name, &service);
             set_status(request, reply, health.code(), health.name().into());
         }
         None => {
@@ -98,7 +98,7 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
     context.needs(On::Service, Access::ToRead, &*name)?;
     let all: Vec<_> =
         state.services_of(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
-    put_list(&mut reply.body, &all, |out, service| put(out, state, &host.name, service));
+    put_list(&mut reply.body, &all, |out, service| put(out, context, state, &host.name, service));
     match all.iter().map(|service| worst(state, &host.name, service.id)).max() {
         Some(health) => set_status(request, reply, health.code(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
@@ -106,10 +106,10 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
     Ok(Progress::Done)
 }
 
-fn put(out: &mut Vec<u8>, state: &State, node: &str, service: &Service<'_>) {
+fn put(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, service: &Service<'_>) {
     let mut object = Object::begin(out);
     object.text("AggregatedStatus", worst(state, node, service.id).name());
-    services::put(object.name("Service"), service, "");
+    services::put(object.name("Service"), context, service, "");
     put_list(object.name("Checks"), checks_of(state, node, service.id), |out, check| {
         put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
     });

@@ -1,6 +1,7 @@
 //! `/v1/agent/`: the endpoints of a host's local agent. Every server acts as the agent of all hosts: see `Host`.
 
 pub mod checks;
+pub mod clients;
 pub mod facts;
 pub mod health;
 pub mod monitor;
@@ -10,20 +11,22 @@ use std::sync::atomic::Ordering;
 
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::Node;
+use quorate_realms::catalog::records::{CRITICAL, Node};
 use quorate_realms::catalog::rules::On;
+use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::{HOST, State};
 
-use crate::config::{DATACENTER, Guard, VERSION};
+use crate::config::{Guard, VERSION};
 use crate::context::Context;
-use crate::json::{Object, put_list, put_value};
+use crate::json::{Object, put_value};
+use crate::lists::Source;
 use crate::ops::{Ops, Plan, WriteResult, respond_empty};
-use crate::progress::{Progress, ReadResult};
+use crate::progress::{Progress, ReadResult, ready};
 use crate::records::fields;
-use crate::refusal::Refused;
+use crate::refusal::{Refused, decode_error};
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::{host, rows};
+use crate::{host, rows, shapes};
 
 /// Serf's member status codes.
 const ALIVE: u64 = 1;
@@ -31,24 +34,36 @@ const LEAVING: u64 = 2;
 const LEFT: u64 = 3;
 const FAILED: u64 = 4;
 
-/// Lists the servers. Client hosts are not members.
+/// Lists the servers, and then the client agents. Hosts without an agent are not members.
 pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let is_wan = request.param("wan").is_some_and(|wan| !wan.is_empty());
-    let all = context.standing.members.iter().filter(|member| {
-        let node = state.node_by_id(&host::id_of(context.standing.cluster, member.node));
-        context.can_read(On::Node, node.map_or(&host::usual_name(member.node)[..], |node| node.name))
+    let servers = context.standing.members.iter().zip(0..).filter_map(|(member, nth)| {
+        let name = context
+            .node_of(member.node, state)
+            .map_or(host::usual_name(member.node), |node| node.name.into());
+        let mut row = Vec::new();
+        put_member(&mut row, context, member, state, is_wan);
+        context.can_read(On::Node, name).then_some(((0.0, nth), Vec::new(), row))
     });
-    put_list(&mut reply.body, all, |out, member| {
-        put_member(out, context, member, state, is_wan);
-    });
-    rows::retain(request, rows::MEMBER, reply)
+    reply.sort_also(servers);
+    let source = Source::named(state, Place::Nodes, &[]);
+    ready!(reply.sort(&source, |place| {
+        clients::health(state, source.node(place)).filter(|_| !is_wan).map(|_| (1.0, 0))
+    }));
+    reply.list(request, rows::MEMBER, &source, |rows, place, record| match place {
+        [] => rows.add(|out| out.extend_from_slice(record)),
+        _ => {
+            let node = Node::open(record).filter(|node| context.can_read(On::Node, node.name));
+            node.iter().for_each(|node| rows.add(|out| put_client_member(out, context, node, state)));
+        }
+    })
 }
 
 /// With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
     let id = host::id_of(context.standing.cluster, member.node);
     let (default, (address, port)) = (host::usual_name(member.node), host::place(&member.address));
-    let known = state.node_by_id(&id);
+    let known = context.node_of(member.node, state);
     let node = known.unwrap_or(Node { name: &default, address: &address, ..Node::default() });
     let has_left = host::has_left(state, node.name);
     let status = match member.node == context.standing.me || state.server_timer(node.name).is_some() {
@@ -58,7 +73,10 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
         false => FAILED,
     };
     let mut object = Object::begin(out);
-    object.text("Name", &if is_wan { format!("{}.{DATACENTER}", node.name) } else { node.name.into() });
+    object.text(
+        "Name",
+        &if is_wan { format!("{}.{}", node.name, context.datacenter()) } else { node.name.into() },
+    );
     object.text("Addr", node.address);
     object.number("Port", port.into());
     let mut tags = Object::begin(object.name("Tags"));
@@ -66,8 +84,8 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
     for (name, value) in [
         ("acls", "0"),
         ("build", &build),
-        ("dc", DATACENTER),
-        ("id", &id),
+        ("dc", context.datacenter()),
+        ("id", known.map_or(&*id, |node| node.id)),
         ("port", &port),
         ("raft_vsn", "3"),
         ("role", "consul"),
@@ -102,8 +120,8 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
     });
     let mut object = Object::begin(&mut reply.body);
     let mut config = Object::begin(object.name("Config"));
-    config.text("Datacenter", DATACENTER);
-    config.text("PrimaryDatacenter", DATACENTER);
+    config.text("Datacenter", context.datacenter());
+    config.text("PrimaryDatacenter", context.datacenter());
     config.text("NodeName", node.name);
     config.text("NodeID", node.id);
     config.text("Revision", "");
@@ -113,11 +131,10 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
     config.end();
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
-    let address = node.address.to_string();
     let me = context.standing.members.iter().find(|member| member.node == context.standing.me);
     match me.filter(|_| host.is_here) {
         Some(me) => put_member(object.name("Member"), context, me, state, false),
-        None => put_client_member(object.name("Member"), &node, &address),
+        None => put_client_member(object.name("Member"), context, &node, state),
     }
     let mut stats = Object::begin(object.name("Stats"));
     let leads = context.standing.leader == Some(context.standing.me);
@@ -133,18 +150,21 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
     Ok(Progress::Done)
 }
 
-/// Writes a client's host as the member that a Consul agent on it would be.
-fn put_client_member(out: &mut Vec<u8>, node: &Node<'_>, address: &str) {
+/// Writes a client's host as the member that its agent is, or would be.
+fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, state: &State) {
     let mut object = Object::begin(out);
     object.text("Name", node.name);
-    object.text("Addr", address);
+    object.text("Addr", node.address);
     object.number("Port", 0);
-    let mut tags = Object::begin(object.name("Tags"));
-    for (name, value) in [("dc", DATACENTER), ("id", node.id), ("role", "node")] {
+    let (mut tags, build) = (Object::begin(object.name("Tags")), format!("{VERSION}:"));
+    for (name, value) in
+        [("build", &*build), ("dc", context.datacenter()), ("id", node.id), ("role", "node"), ("vsn", "2")]
+    {
         tags.text(name, value);
     }
     tags.end();
-    object.number("Status", ALIVE);
+    let has_failed = clients::health(state, node.name).is_some_and(|check| check.status == CRITICAL);
+    object.number("Status", if has_failed { FAILED } else { ALIVE });
     object.end();
 }
 
@@ -182,7 +202,7 @@ pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResu
 /// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure. Without ACLs, only clients on the server's
 /// own host may do this.
 pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    if context.config.guard == Guard::Off && !context.is_here(request.from()) {
+    if context.config.guard == Guard::Off && !context.is_here(request) {
         let text =
             "Permission denied: without access control this server can be stopped only from its own host";
         return Err(Refused::new(403, text));
@@ -197,7 +217,7 @@ pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadRes
 /// Removes an unreachable node with its services and checks. A reachable node is kept, since it would register again.
 pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let name = String::from_utf8_lossy(request.key());
-    let name = name.strip_suffix(&format!(".{DATACENTER}")).unwrap_or(&name);
+    let name = name.strip_suffix(&format!(".{}", context.datacenter())).unwrap_or(&name);
     let Some(node) = state.node(name) else {
         return Err(Refused::new(500, format!("agent: No node found with name '{name}'")));
     };
@@ -205,7 +225,7 @@ pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops:
         .standing
         .members
         .iter()
-        .any(|member| host::id_of(context.standing.cluster, member.node) == node.id);
+        .any(|member| context.node_of(member.node, state).is_some_and(|own| own.name == node.name));
     let answers = match is_server {
         true => state.server_timer(node.name).is_some(),
         false => state.check(node.name, HOST).is_none_or(|check| check.status != "critical"),
@@ -219,7 +239,31 @@ pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops:
     Ok(Plan::Commit(respond_empty))
 }
 
-/// Agent tokens are not used. Responds like a Consul agent with ACLs disabled.
-pub fn token(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
-    Err(Refused::new(401, "ACL support disabled"))
+/// Parses `PUT /v1/agent/token/KIND`. Returns the kind, under its current name, and the secret.
+pub fn read_token(kind: &[u8], body: &[u8]) -> Result<(&'static str, String), Refused> {
+    let object = shapes::decode(body)?;
+    let kind = match kind {
+        b"default" | b"acl_token" => "default",
+        b"agent" | b"acl_agent_token" => "agent",
+        b"agent_recovery"
+        | b"agent_master"
+        | b"acl_agent_master_token"
+        | b"replication"
+        | b"acl_replication_token" => "unused",
+        other => {
+            return Err(Refused::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other))));
+        }
+    };
+    Ok((kind, shapes::text(&object, "Token").map_err(decode_error)?.into()))
+}
+
+/// Sets the default token. A server needs none of the others, so it accepts and ignores them.
+pub fn token(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
+    if context.config.guard == Guard::Off {
+        return Err(Refused::new(401, "ACL support disabled"));
+    }
+    if let ("default", secret) = read_token(request.key(), &request.body)? {
+        context.config.secrets.default.set(&secret);
+    }
+    Ok(Progress::Done)
 }

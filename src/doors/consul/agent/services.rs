@@ -13,7 +13,6 @@ use serde_json::{Map, Value, json};
 
 use super::checks::{self, Draft, is_status};
 use crate::catalog::ServiceParts;
-use crate::config::DATACENTER;
 use crate::context::Context;
 use crate::definitions::Definition;
 use crate::host::Host;
@@ -30,55 +29,81 @@ use crate::shapes::{self, decode};
 /// The maximum number of checks in one registration. All of them are converted in one turn.
 const CHECKS_MAX: usize = 256;
 
-pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let mut object = decode(&request.body)?;
-    // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
-    if shapes::get(&object, "Meta").is_null() {
-        object.insert("Meta".into(), Map::new().into());
-    }
-    let bad = |why: String| Refused::new(400, why);
-    if shapes::text(&object, "Name").map_err(decode_error)?.is_empty() {
-        return Err(bad("Missing service name".into()));
-    }
-    complete(&mut object).map_err(bad)?;
-    let parts = ServiceParts::read(&object, "Name")?;
-    let one = shapes::get(&object, "Check");
-    let many = shapes::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
-    let all: Vec<_> = std::iter::once(one).chain(many).filter_map(checks::non_empty).collect();
-    if all.len() > CHECKS_MAX {
-        let text =
-            format!("a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register");
-        return Err(Refused::new(413, text));
-    }
-    let definitions = all.iter().map(|check| Definition::read(check)).collect::<Result<Vec<_>, _>>();
-    let definitions = definitions.map_err(|why| bad(format!("Invalid check: {why}")))?;
+/// A validated registration of a service.
+pub struct Registration {
+    pub service: Map<String, Value>,
+    /// Each check with its `CheckID` and `Name` filled in, and its definition.
+    pub checks: Vec<(Map<String, Value>, Definition)>,
+}
 
+impl Registration {
+    pub fn read(body: &[u8]) -> Result<Registration, Refused> {
+        let mut service = decode(body)?;
+        // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
+        if shapes::get(&service, "Meta").is_null() {
+            service.insert("Meta".into(), Map::new().into());
+        }
+        let bad = |why: String| Refused::new(400, why);
+        if shapes::text(&service, "Name").map_err(decode_error)?.is_empty() {
+            return Err(bad("Missing service name".into()));
+        }
+        complete(&mut service).map_err(bad)?;
+        let parts = ServiceParts::read(&service, "Name")?;
+        let one = shapes::get(&service, "Check");
+        let many = shapes::get(&service, "Checks").as_array().map_or(&[][..], Vec::as_slice);
+        let all: Vec<_> = std::iter::once(one).chain(many).filter_map(checks::non_empty).collect();
+        if all.len() > CHECKS_MAX {
+            let text = format!(
+                "a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register"
+            );
+            return Err(Refused::new(413, text));
+        }
+        let mut checks = Vec::new();
+        for (nth, check) in all.iter().enumerate() {
+            let definition = Definition::read(check).map_err(|why| bad(format!("Invalid check: {why}")))?;
+            let text = |name| shapes::text(check, name).map_err(decode_error);
+            if !text("Status")?.is_empty() && !is_status(text("Status")?) {
+                return Err(bad("Status for checks must 'passing', 'warning', 'critical'".into()));
+            }
+            let place = if all.len() == 1 { String::new() } else { format!(":{}", nth + 1) };
+            let mut named = (*check).clone();
+            for (field, usual) in [
+                ("CheckID", format!("service:{}{place}", parts.id)),
+                ("Name", format!("Service '{}' check", parts.name)),
+            ] {
+                named.insert(
+                    field.into(),
+                    Some(text(field)?).filter(|given| !given.is_empty()).unwrap_or(&usual).into(),
+                );
+            }
+            checks.push((named, definition));
+        }
+        Ok(Registration { service, checks })
+    }
+}
+
+pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let Registration { service, checks: all } = Registration::read(&request.body)?;
+    let parts = ServiceParts::read(&service, "Name")?;
     let host = context.agent(request, state)?;
-    let definitions: Vec<_> = definitions.into_iter().map(|one| one.with_origin(host.is_here)).collect();
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
     let mut ids = Vec::new();
-    for (nth, (check, definition)) in all.iter().zip(&definitions).enumerate() {
-        let text = |name| shapes::text(check, name).map_err(decode_error);
-        let or = |given: &str, default: String| if given.is_empty() { default } else { given.into() };
-        let status = text("Status")?;
-        if !status.is_empty() && !is_status(status) {
-            return Err(bad("Status for checks must 'passing', 'warning', 'critical'".into()));
-        }
-        let place = if all.len() == 1 { String::new() } else { format!(":{}", nth + 1) };
-        let id = or(text("CheckID")?, format!("service:{}{place}", parts.id));
+    for (check, definition) in all {
+        let text = |name| shapes::text(&check, name).map_err(decode_error);
+        let definition = definition.with_origin(host.is_here);
         let draft = Draft {
-            id: &id,
-            name: &or(text("Name")?, format!("Service '{}' check", parts.name)),
+            id: text("CheckID")?,
+            name: text("Name")?,
             notes: text("Notes")?,
-            status,
+            status: text("Status")?,
             service: parts.id,
             interval: &checks::shown(definition.interval),
             timeout: &checks::shown(definition.timeout),
-            definition,
+            definition: &definition,
         };
-        draft.push(context, &host, state, ops)?;
-        ids.push(id);
+        draft.push(request, context, &host, state, ops)?;
+        ids.push(draft.id.to_owned());
     }
     if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
         let is_old = |check: &Check<'_>| !ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
@@ -129,7 +154,7 @@ fn complete(service: &mut Map<String, Value>) -> Result<(), String> {
     Ok(())
 }
 
-fn meta_fault(meta: &Map<String, Value>) -> Option<String> {
+pub fn meta_fault(meta: &Map<String, Value>) -> Option<String> {
     if meta.len() > 64 {
         return Some("Node metadata cannot contain more than 64 key/value pairs".into());
     }
@@ -236,7 +261,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     let mut all = Object::begin(&mut reply.body);
     let services = state.services_of(&host.name).filter(|service| service.id != SERVERS);
     for service in services.filter(|service| context.can_read(On::Service, service.name)) {
-        put(all.name(service.id), &service, "");
+        put(all.name(service.id), context, &service, "");
     }
     all.end();
     rows::retain(request, rows::SERVICE, reply)
@@ -251,20 +276,20 @@ pub fn show(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     };
     context.needs(On::Service, Access::ToRead, service.name)?;
     let mut plain = Vec::new();
-    put(&mut plain, &service, "");
+    put(&mut plain, context, &service, "");
     let hash = format!("{:x}", hash128(&plain) as u64);
     if request.param("hash").is_some_and(|known| known == hash) && !request.is_due {
         let mut notices = Vec::new();
         Notice::Node(&key(&[&host.name])).write(&mut notices);
         return Ok(Progress::Wait(notices));
     }
-    put(&mut reply.body, &service, &hash);
+    put(&mut reply.body, context, &service, &hash);
     reply.header("X-Consul-Contenthash", hash);
     Ok(Progress::Done)
 }
 
 /// Writes a service in the agent's format, without the catalog's fields. A nonempty `hash` becomes `ContentHash`.
-pub fn put(out: &mut Vec<u8>, service: &Service<'_>, hash: &str) {
+pub fn put(out: &mut Vec<u8>, context: &Context<'_>, service: &Service<'_>, hash: &str) {
     let mut object = Object::begin(out);
     object.text("ID", service.id);
     object.text("Service", service.name);
@@ -278,6 +303,6 @@ pub fn put(out: &mut Vec<u8>, service: &Service<'_>, hash: &str) {
     if !hash.is_empty() {
         object.text("ContentHash", hash);
     }
-    object.text("Datacenter", DATACENTER);
+    object.text("Datacenter", context.datacenter());
     object.end();
 }

@@ -1,4 +1,4 @@
-//! Policies, roles and tokens in a snapshot.
+//! Policies, roles, tokens, auth methods and binding rules in a snapshot.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,21 +11,21 @@ use quorate_wire::msgpack::{Value, put_json, put_map, put_raw};
 use serde_json::{Map, Value as Json};
 
 use super::format::{number, text};
-use crate::acl;
 use crate::identities::identity_rules;
 use crate::ops::Ops;
 use crate::policies::compile;
 use crate::records::parse_uuid;
 use crate::shapes::{self, hashed_body};
+use crate::{acl, methods};
 
 /// The seconds from Go's epoch, the year 1, to 1970.
 const EPOCH: u64 = 62_135_596_800;
 
 /// Consul's record types, indexed by `Kind`.
-const KINDS: [u8; 3] = [19, 23, 17];
+const KINDS: [u8; 5] = [19, 23, 17, 27, 25];
 
 pub fn kind(record: u8) -> Option<Kind> {
-    [Kind::Policy, Kind::Role, Kind::Token].into_iter().find(|kind| KINDS[*kind as usize] == record)
+    Kind::ALL.into_iter().find(|kind| KINDS[*kind as usize] == record)
 }
 
 /// Encodes a time in Go's binary format: version, seconds, nanoseconds and the marker for UTC.
@@ -45,7 +45,7 @@ fn read_moment(bytes: &[u8]) -> Option<u64> {
 pub fn put(out: &mut Vec<u8>, state: &State, place: &[u8], grant: &Grant<'_>) {
     let Some((kind, id)) = place.split_first() else { return };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
-    let kind = [Kind::Policy, Kind::Role, Kind::Token][usize::from(*kind).min(2)];
+    let kind = Kind::ALL[usize::from(*kind)];
     let mut shown = Vec::new();
     acl::put(&mut shown, kind, id, grant, &state.names_in(grant), true);
     let fields: Map<String, Json> = serde_json::from_slice(&shown).unwrap_or_default();
@@ -57,17 +57,22 @@ pub fn put(out: &mut Vec<u8>, state: &State, place: &[u8], grant: &Grant<'_>) {
         match &**name {
             "Hash" => put_raw(out, &STANDARD.decode(given).unwrap_or_default()),
             "CreateTime" | "ExpirationTime" => put_raw(out, &moment(date::read(given).unwrap_or(0))),
+            "MaxTokenTTL" => put_json(out, &shapes::nanos(value).unwrap_or_default().0.into()),
             _ => put_json(out, value),
         }
     }
 }
 
 /// Appends the operations that restore a policy, role or token. Returns `None` if the record is invalid.
-pub fn take(kind: Kind, value: &Value<'_>, ops: &mut Ops) -> Option<()> {
+pub fn take(kind: Kind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;
     let of_id = if kind == Kind::Token { "AccessorID" } else { "ID" };
-    let id = parse_uuid(text(&object, of_id))?;
+    let id = if kind == Kind::Method {
+        methods::id_of(text(&object, "Name"))
+    } else {
+        parse_uuid(text(&object, of_id))?
+    };
     let links = |name: &str| -> Vec<u8> {
         let all = object[name].as_array().into_iter().flatten();
         all.filter_map(|link| parse_uuid(text(link, "ID"))).flatten().collect()
@@ -75,10 +80,18 @@ pub fn take(kind: Kind, value: &Value<'_>, ops: &mut Ops) -> Option<()> {
     let (policies, roles) = (links("Policies"), links("Roles"));
     let (shape, name, rules) = match kind {
         Kind::Policy => (shapes::POLICY, text(&object, "Name"), compile(text(&object, "Rules"))),
-        Kind::Role => (shapes::ROLE, text(&object, "Name"), identity_rules(fields, "role")),
-        Kind::Token => (shapes::TOKEN, text(&object, "SecretID"), identity_rules(fields, "token")),
+        Kind::Role => (shapes::ROLE, text(&object, "Name"), identity_rules(fields, "role", datacenter)),
+        Kind::Token => {
+            (shapes::TOKEN, text(&object, "SecretID"), identity_rules(fields, "token", datacenter))
+        }
+        Kind::Method => (shapes::METHOD, text(&object, "Name"), Ok(Vec::new())),
+        Kind::Binding => (shapes::BINDING, text(&object, "ID"), Ok(Vec::new())),
     };
-    let (rules, body) = (rules.ok()?, hashed_body(shape, &object, &[&policies, &roles]).ok()?);
+    let body = match kind {
+        Kind::Method | Kind::Binding => shapes::body(shape, fields),
+        _ => hashed_body(shape, &object, &[&policies, &roles]),
+    };
+    let (rules, body) = (rules.ok()?, body.ok()?);
     let ends = read_moment(value.get("ExpirationTime").raw()).unwrap_or(0);
     ops.push(&Op::At(number(&object, "CreateIndex"), number(&object, "ModifyIndex")));
     ops.push(&Op::Grant(

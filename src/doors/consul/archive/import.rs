@@ -23,12 +23,14 @@ use crate::shapes;
 
 pub struct Importer {
     ops: Ops,
+    datacenter: String,
     /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
     servers: Vec<String>,
     /// The servers are already in the catalog, so their own records take precedence.
     are_there: bool,
     /// Whether to restore sessions and their locks.
     with_sessions: bool,
+    has_login: bool,
     /// The highest index in the snapshot.
     pub last_index: u64,
     pub taken: BTreeMap<&'static str, u64>,
@@ -36,12 +38,14 @@ pub struct Importer {
 }
 
 impl Importer {
-    pub fn new(servers: Vec<String>, are_there: bool, with_sessions: bool) -> Importer {
+    pub fn new(datacenter: &str, servers: Vec<String>, are_there: bool, with_sessions: bool) -> Importer {
         Importer {
             ops: Ops::bare(),
+            datacenter: datacenter.into(),
             servers,
             are_there,
             with_sessions,
+            has_login: true,
             last_index: 1,
             taken: BTreeMap::new(),
             left_out: BTreeMap::new(),
@@ -52,6 +56,11 @@ impl Importer {
     pub fn chunk(&mut self, least: usize) -> Option<Vec<u8>> {
         let has_some = !self.ops.payload.is_empty() && self.ops.payload.len() >= least;
         has_some.then(|| std::mem::take(&mut self.ops.payload))
+    }
+
+    /// Leaves out auth methods and binding rules, for a cluster below their feature level.
+    pub fn without_login(self) -> Importer {
+        Importer { has_login: false, ..self }
     }
 
     pub fn see_index(&mut self, index: u64) {
@@ -83,9 +92,12 @@ impl Importer {
         };
         let is_taken = match kind {
             KEY => self.take_key(value),
-            17 | 19 | 23 => {
+            25 | 27 if !self.has_login => false,
+            17 | 19 | 23 | 25 | 27 => {
                 self.see_index(value.get("ModifyIndex").number());
-                grants::kind(kind).and_then(|kind| grants::take(kind, value, &mut self.ops)).is_some()
+                grants::kind(kind)
+                    .and_then(|kind| grants::take(kind, value, &self.datacenter, &mut self.ops))
+                    .is_some()
             }
             _ => self.take_object(kind, value.to_json()),
         };
@@ -185,13 +197,13 @@ impl Importer {
             object.remove("ID"); // The server has a different id in this cluster.
         }
         self.at(create, modify);
-        put_registration(std::mem::take::<Map<_, _>>(object), false, &mut self.ops).is_ok()
+        put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, false, &mut self.ops).is_ok()
     }
 
     /// Clears the id of a former server's node, so that a new server with the same name can take it over.
     fn free_name(&mut self, mut value: Json) {
         let Some(object) = value.as_object_mut() else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));
-        let _ = put_registration(std::mem::take::<Map<_, _>>(object), false, &mut self.ops);
+        let _ = put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, false, &mut self.ops);
     }
 }

@@ -8,8 +8,9 @@ use quorate_wire::chunks::{Chunk, take_chunk};
 use super::import::Importer;
 use super::read::Reader;
 use crate::context::Context;
-use crate::host::{id_of, usual_name};
+use crate::host::usual_name;
 use crate::request::Request;
+use quorate_realms::catalog::grants::LOGIN_LEVEL;
 
 /// The bytes of operations in one command.
 const SLICE: usize = 128 << 10;
@@ -61,11 +62,16 @@ impl Restore {
         id: Id,
     ) -> Restore {
         let name = |node| {
-            let known = state.node_by_id(&id_of(context.standing.cluster, node));
+            let known = context.node_of(node, state);
             known.map_or(usual_name(node), |node| node.name.into())
         };
         let servers = context.standing.members.iter().map(|member| name(member.node)).collect();
-        let reader = Reader::new(Importer::new(servers, true, true));
+        let importer = Importer::new(context.datacenter(), servers, true, true);
+        let reader = Reader::new(if context.standing.level < LOGIN_LEVEL {
+            importer.without_login()
+        } else {
+            importer
+        });
         let id = u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"));
         Restore {
             request,

@@ -16,6 +16,7 @@ use super::names;
 use super::question::{Question, Rejected};
 use super::rate::Rate;
 use super::recursors::{Destination, Recursors, Waiting};
+use super::remote::{self, Remote};
 use super::session::{LISTENER, Session};
 use super::types::{Config, Found, Lookup};
 
@@ -34,12 +35,16 @@ pub struct Dns {
     state: Option<Arc<State>>,
     finder: Finder,
     recursors: Recursors,
+    remote: Remote,
     rate: Rate,
 }
 
 impl Question {
     pub fn needs_catalog(&self) -> bool {
-        !matches!(self.lookup, Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_))
+        !matches!(
+            self.lookup,
+            Lookup::Remote(..) | Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_)
+        )
     }
 }
 
@@ -54,15 +59,16 @@ impl Dns {
             state: None,
             finder: Finder::default(),
             recursors: Recursors::default(),
+            remote: Remote::default(),
             rate: Rate::default(),
         }
     }
 
-    /// Returns the response, or `None` if the query was forwarded to a recursor.
+    /// Returns the response, or `None` if the query was forwarded to a recursor or another datacenter.
     pub fn reply(
         &mut self,
         cx: &mut Cx<'_>,
-        question: Question,
+        mut question: Question,
         to: Destination,
         state: Option<&Arc<State>>,
     ) -> Option<Vec<u8>> {
@@ -75,6 +81,21 @@ impl Dns {
             cx.spend(all.len() * quorate_base::work::RECORD / 4);
         }
         let config = &self.config;
+        let calls = match (&question.lookup, &found, state) {
+            (Lookup::Remote(to, lookup), ..) => remote::lookup(to, lookup, config),
+            (Lookup::Prepared(name), Found::Instances { all, .. }, Some(state)) if all.is_empty() => {
+                remote::failover(name, state, config)
+            }
+            _ => None,
+        };
+        match calls {
+            Some(calls) if self.remote.has_room() => {
+                self.remote.start(calls, question, to, config, cx.now);
+                return None;
+            }
+            Some(_) => question.fail(),
+            None => {}
+        }
         if config.recursors.is_empty() {
             return Some(answer(&question, &found, config, serial));
         }
@@ -286,12 +307,20 @@ impl Door for Dns {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.state.is_some() { Nanos(0) } else { self.recursors.deadline() }
+        if self.state.is_some() { Nanos(0) } else { self.recursors.deadline().min(self.remote.deadline()) }
     }
 
     fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
         self.answer_waiting(crowd);
         self.read_state(crowd);
+        while now >= self.remote.deadline()
+            && let Some((to, response)) = self.remote.finished(&self.config, self.serial(), now)
+        {
+            Dns::send(to, &response, crowd);
+            if !crowd.has_time(response.len()) {
+                break;
+            }
+        }
         while let Some(waiting) = self.recursors.overdue(now) {
             self.forward_to_next(waiting, crowd);
         }

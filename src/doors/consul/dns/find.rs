@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{Nanos, Rng, span_or_none};
+use quorate_realms::catalog::grants::Kind;
 use quorate_realms::catalog::records::{CRITICAL, Check, Node, Service};
 use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::topics::Topic;
@@ -12,7 +13,7 @@ use serde_json::Value;
 use super::types::{Config, Found, Host, Instance, Lookup};
 use crate::coordinates::Near;
 use crate::health::instance_checks;
-use crate::queries::Prepared;
+use crate::prepared::Prepared;
 use crate::records::fields;
 
 /// The maximum number of cached names.
@@ -56,7 +57,15 @@ impl Finder {
         now: Nanos,
         rng: &mut Rng,
     ) -> Found<'_> {
-        let Ok(rights) = state.rights(config.by) else { return Found::Nothing };
+        let mut by = config.by;
+        if let Some(by) = &mut by
+            && let secret = config.token.get()
+            && !secret.is_empty()
+        {
+            let Some(token) = state.grant_named(Kind::Token, &secret) else { return Found::Nothing };
+            by.token = token;
+        }
+        let Ok(rights) = state.rights(by) else { return Found::Nothing };
         let can_read = |node: &str, service: &str| {
             rights.allows(On::Node, Access::ToRead, node.as_bytes())
                 && (service.is_empty() || rights.allows(On::Service, Access::ToRead, service.as_bytes()))
@@ -100,7 +109,11 @@ impl Finder {
                 }
                 _ => Found::Nothing,
             },
-            Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_) => Found::Nothing,
+            Lookup::Remote(..)
+            | Lookup::Address(_)
+            | Lookup::Nothing
+            | Lookup::Foreign
+            | Lookup::Refused(_) => Found::Nothing,
         }
     }
 
@@ -204,29 +217,12 @@ fn instance(
         }
         warns |= check.status == "warning";
     }
-    let fields = fields(service.body);
-    let number = |of: &Value| of.as_u64().and_then(|number| u16::try_from(number).ok());
-    let weight = fields.get("Weights").map(|all| &all[if warns { "Warning" } else { "Passing" }]);
-    let address = fields.get("Address").and_then(Value::as_str).unwrap_or("");
-    Some(Instance {
-        host: host(node),
-        service: service.name.into(),
-        address: address.into(),
-        ip: if address.is_empty() { node.address } else { address }.parse().ok(),
-        port: fields.get("Port").and_then(number).unwrap_or(0),
-        weight: weight.and_then(number).unwrap_or(1),
-        tags: serde_json::from_str(service.tags).unwrap_or_default(),
-    })
+    let tags = serde_json::from_str(service.tags).unwrap_or_default();
+    Some(Instance { tags, ..Instance::new(host(node), service.name, &fields(service.body).into(), warns) })
 }
 
 fn host(node: &Node<'_>) -> Host {
-    let meta = match fields(node.body).remove("Meta") {
-        Some(Value::Object(meta)) => {
-            meta.into_iter().filter_map(|(key, value)| Some((key, value.as_str()?.to_owned()))).collect()
-        }
-        _ => Vec::new(),
-    };
-    Host { node: node.name.into(), address: node.address.into(), meta }
+    Host::new(node.name, node.address, &fields(node.body).remove("Meta").unwrap_or_default())
 }
 
 fn shuffled<'a, T>(all: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a T> {
@@ -237,7 +233,7 @@ fn shuffled<'a, T>(all: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a T
 
 impl Config {
     /// The TTL configured for the exact name, or else for the longest matching prefix.
-    fn service_ttl(&self, name: &str) -> u32 {
+    pub(super) fn service_ttl(&self, name: &str) -> u32 {
         let fits = |of: &str| match of.strip_suffix('*') {
             Some(begin) => name.get(..begin.len()).is_some_and(|own| own.eq_ignore_ascii_case(begin)),
             None => of.eq_ignore_ascii_case(name),

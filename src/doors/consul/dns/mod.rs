@@ -8,6 +8,7 @@
 //! | `find` | runs a lookup on the catalog |
 //! | `message`, `answer` | encode a response and choose its records |
 //! | `recursors` | forwards queries for other domains |
+//! | `remote` | resolves names in other datacenters |
 //! | `rate` | limits responses for each network |
 //! | `session` | the state of a TCP connection |
 //! | `door` | receives queries and sends responses |
@@ -21,6 +22,7 @@ mod names;
 pub mod question;
 mod rate;
 mod recursors;
+mod remote;
 mod server;
 mod session;
 mod types;

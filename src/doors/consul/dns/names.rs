@@ -42,20 +42,21 @@ fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
     let (before, kind) =
         if is_bare(&labels[at]) { (&labels[..=at], "service") } else { (&labels[..at], &*labels[at]) };
     let after = &labels[at + 1..];
-    match after {
-        [] => {}
-        [datacenter] | [datacenter, _] if datacenter.eq_ignore_ascii_case(&config.datacenter) => {
-            after.get(1).is_none_or(|dc| dc == "dc").then_some(())?;
-        }
+    let datacenter = match after {
+        [] => &config.datacenter,
+        [name] => name,
+        [name, word] if word == "dc" => name,
         _ => return None,
-    }
+    };
+    let is_own = datacenter.eq_ignore_ascii_case(&config.datacenter);
+    (is_own || config.datacenters.others().any(|other| other == datacenter)).then_some(())?;
     let last = before.last()?;
     // The form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
     let underscored = match before {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,
     };
-    Some(match (kind, underscored) {
+    let lookup = match (kind, underscored) {
         ("service", Some((name, tag))) => {
             Lookup::Service { name: name.into(), tag: Some(tag.into()).filter(|tag| tag != "tcp") }
         }
@@ -66,9 +67,10 @@ fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
         ("query", Some((name, "tcp"))) => Lookup::Prepared(name.into()),
         ("query", _) => Lookup::Prepared(before.join(".")),
         ("node", _) => Lookup::Node(before.join(".")),
-        ("addr", _) => Lookup::Address(address(before)?),
+        ("addr", _) => return Some(Lookup::Address(address(before)?)),
         _ => return None,
-    })
+    };
+    Some(if is_own { lookup } else { Lookup::Remote(datacenter.clone(), lookup.into()) })
 }
 
 /// Parses `HEX.addr`, the SRV target of an instance that has its own address.

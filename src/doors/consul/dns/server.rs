@@ -69,7 +69,10 @@ impl quorate_door::Server for Server {
                 )
             })
         };
+        let datacenters = node.args_of::<crate::server::Args>().datacenters()?;
         let config = Config {
+            datacenter: datacenters.own.clone(),
+            datacenters,
             only_passing: args.consul_dns_only_passing.unwrap_or(false),
             node_ttl: args.consul_dns_node_ttl.unwrap_or(0),
             service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
@@ -87,7 +90,9 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        Ok(Server { config: Arc::new(config.clone()), seed: (host.random)(), wall_ms: host.wall_ms })
+        let mut config = config.clone();
+        config.datacenters.probe = Some(host.probe);
+        Ok(Server { config: Arc::new(config), seed: (host.random)(), wall_ms: host.wall_ms })
     }
 
     fn lane(&self, origin: Origin) -> Dns {

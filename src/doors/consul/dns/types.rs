@@ -4,15 +4,19 @@ use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::Rcode;
 use quorate_realms::catalog::rights::By;
+use serde_json::Value;
 
-use crate::config::DATACENTER;
+use crate::datacenters::{self, Datacenters};
+use crate::secrets::SharedToken;
 
 /// The configuration of the DNS door.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The domain without a trailing dot, such as `consul`.
     pub domain: String,
+    /// The datacenter that the names in a response belong to.
     pub datacenter: String,
+    pub datacenters: Datacenters,
     /// Also omit instances whose status is `warning`.
     pub only_passing: bool,
     /// The TTL of node records, in seconds.
@@ -25,15 +29,18 @@ pub struct Config {
     pub recursors: Vec<SocketAddr>,
     /// The maximum UDP responses per second to one network. 0 means unlimited.
     pub rate: u32,
-    /// The token used for all lookups, since DNS queries carry none. `None` if ACLs are off.
+    /// The anonymous caller. `None` if ACLs are off.
     pub by: Option<By>,
+    /// DNS queries carry no token. If this one is set, it replaces the anonymous token.
+    pub token: SharedToken,
 }
 
 impl Default for Config {
     fn default() -> Config {
         Config {
             domain: "consul".into(),
-            datacenter: DATACENTER.into(),
+            datacenter: datacenters::DEFAULT.into(),
+            datacenters: Datacenters::default(),
             only_passing: false,
             node_ttl: 0,
             service_ttls: Vec::new(),
@@ -41,6 +48,7 @@ impl Default for Config {
             recursors: Vec::new(),
             rate: 0,
             by: None,
+            token: SharedToken::default(),
         }
     }
 }
@@ -54,6 +62,8 @@ pub enum Lookup {
     },
     Node(String),
     Prepared(String),
+    /// One of the lookups above, in another datacenter.
+    Remote(String, Box<Lookup>),
     /// A name that encodes an address.
     Address(IpAddr),
     /// A reverse lookup.
@@ -90,7 +100,33 @@ pub struct Instance {
     pub tags: Vec<String>,
 }
 
+impl Host {
+    pub fn new(node: &str, address: &str, meta: &Value) -> Host {
+        let meta = meta
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+        Host { node: node.into(), address: address.into(), meta: meta.collect() }
+    }
+}
+
 impl Instance {
+    /// An instance without tags, from the fields of its service. `warns` is set if one of its checks has a warning.
+    pub fn new(host: Host, service: &str, fields: &Value, warns: bool) -> Instance {
+        let number = |of: &Value| of.as_u64().and_then(|number| u16::try_from(number).ok());
+        let address = fields["Address"].as_str().unwrap_or("");
+        Instance {
+            service: service.into(),
+            address: address.into(),
+            ip: if address.is_empty() { &host.address } else { address }.parse().ok(),
+            port: number(&fields["Port"]).unwrap_or(0),
+            weight: number(&fields["Weights"][if warns { "Warning" } else { "Passing" }]).unwrap_or(1),
+            tags: Vec::new(),
+            host,
+        }
+    }
+
     /// The instance's address, or else its node's.
     pub fn place(&self) -> &str {
         if self.address.is_empty() { &self.host.address } else { &self.address }

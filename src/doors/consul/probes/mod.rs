@@ -10,9 +10,9 @@
 
 mod alias;
 mod http;
-mod plan;
+pub mod plan;
 mod protocols;
-mod watch;
+pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use quorate_door::probe::{Probe, Reach};
 use quorate_door::{Crowd, Cx, Level, Standing};
 use quorate_realms::catalog::ops::{Op, WRITE};
 use quorate_realms::catalog::owners::owners;
-use quorate_realms::catalog::records::{Check, Id};
+use quorate_realms::catalog::records::{Check, Id, Node};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{LEVEL, STATE, State};
 use quorate_state::RealmId;
@@ -58,6 +58,8 @@ pub struct Maintainer {
     next_poll: Nanos,
     is_polling: bool,
     is_registering: bool,
+    /// Since the start, the catalog has shown this server's node as it is configured.
+    is_described: bool,
     /// The name of this server's node. Empty until the first poll.
     own: String,
     is_on_loopback: bool,
@@ -192,7 +194,11 @@ impl Maintainer {
         (self.own, self.is_on_loopback) = (context.own_name(), context.is_on_loopback());
         let mut ops = Ops::new(fresh, None);
         let is_back = self.ends.is_none() && host::has_left(state, &self.own);
-        match state.server_timer(&self.own).filter(|_| !is_back) {
+        // The id or the metadata may have changed while the server was stopped.
+        let is_as_configured =
+            |node: Node<'_>| state.node(node.name).is_some_and(|old| old.says_the_same(&node));
+        self.is_described = self.is_described || host::with_own_node(&context, is_as_configured);
+        match state.server_timer(&self.own).filter(|_| !is_back && self.is_described) {
             Some(timer) => cx.touch(RealmId::Catalog, timer),
             None => host::register(&context, &mut ops),
         }

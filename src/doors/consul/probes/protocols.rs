@@ -8,6 +8,7 @@ use quorate_wire::protobuf::{number_in, put_bytes};
 
 use super::http::{Http, tail};
 use crate::host::ALIVE;
+use crate::records::SILENT;
 
 const WARNING: &str = "warning";
 
@@ -57,8 +58,6 @@ impl Talk for Connect {
         }
     }
 }
-
-pub const SILENT: &str = "Agent not live or unreachable";
 
 /// Tests whether a host is reachable. A refused connection counts as reachable.
 struct Host(Place);

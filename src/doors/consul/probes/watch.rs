@@ -115,8 +115,8 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::protocols::SILENT;
     use super::*;
+    use crate::records::SILENT;
 
     fn watch(probe: &str, output: &str) -> Watch {
         let check = Check { status: "passing", output, probe, ..Check::default() };

@@ -125,7 +125,7 @@ impl Session {
                     Pending::Refresh(Request { touched: timer, is_retry: true, ..*request }.into());
             }
             Ok(Plan::Respond(reply)) => self.respond(cx, &request, &reply, &mut lane.press),
-            Ok(Plan::ReadOnly) => self.begin(lane, cx, Request { is_read_only_txn: true, ..*request }.into()),
+            Ok(Plan::NeedsState) => self.begin(lane, cx, Request { needs_state: true, ..*request }.into()),
             Err(refused) => self.finish(lane, cx, request, Reply::default(), Err(refused)),
         }
     }
@@ -255,6 +255,10 @@ impl Session {
                 put_chunk(cx.out(), &reply.body);
                 self.pending = Pending::Repeat(request);
                 return cx.alarm(cx.now.plus(span));
+            }
+            Ok(Progress::Forward(calls)) => {
+                let ticket = lane.config.datacenters.start(*calls, cx.now);
+                return self.await_forwarded(lane, cx, Box::new((ticket, *request, reply)));
             }
             Ok(Progress::Wait(notices)) => {
                 let wait = request.wait().unwrap_or(LEADER_TIMEOUT);

@@ -7,7 +7,7 @@ use quorate_wire::gzip::Press;
 use quorate_wire::http1::{EMPTY_HEADERS, Front, take_head};
 use quorate_wire::pattern;
 
-use super::{Pending, READ_TIMEOUT, Session};
+use super::{Pending, READ_TIMEOUT, Session, forward};
 use crate::archive::restore::UploadHead;
 use crate::config::Guard;
 use crate::lane::Lane;
@@ -16,16 +16,16 @@ use crate::ops::Applied;
 use crate::progress::Progress;
 use crate::refusal::{LEADERSHIP_LOST, NO_LEADER, Refused};
 use crate::reply::Reply;
-use crate::request::{Request, is_cross_site};
+use crate::request::{Request, Via, is_cross_site};
 use crate::waits::SharedResult;
 use crate::{log_tail, operator, routes};
 
 /// The largest request body. It fits a transaction with a maximal value in base64.
-const BODY_MAX: usize = 1 << 20;
+pub const BODY_MAX: usize = 1 << 20;
 
 /// The start of a snapshot upload, the only request whose body is unbounded.
 const ARCHIVE: &[u8] = b"PUT /v1/snapshot";
-const CROSS_SITE: &str =
+pub const CROSS_SITE: &str =
     "requests from web pages of other hosts are refused; enable ACLs (--consul-acl) and send a token";
 
 impl Session {
@@ -77,13 +77,24 @@ impl Session {
                         continue;
                     }
                     match Request::new(request, self.from, cx.now, routes::find) {
-                        Ok(request) => self.begin(lane, cx, request.into()),
+                        Ok(request) => self.route(lane, cx, request.into()),
                         Err(refused) => self.refuse(cx, &refused),
                     }
                 }
             }
         };
         Taken { bytes: bytes.len() - rest.len(), stop }
+    }
+
+    fn route(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
+        // An agent has a default token of its own.
+        if self.guard != Guard::Off && request.token.is_empty() && request.via == Via::Direct {
+            request.token = lane.config.secrets.default.get();
+        }
+        match forward::destination(&request, &lane.config.datacenters) {
+            Some(to) => self.forward(lane, cx, request, &to),
+            None => self.begin(lane, cx, request),
+        }
     }
 
     /// Continues a TTL check update after its round. The timer reset reaches the leader before this read does.
@@ -159,6 +170,7 @@ impl Session {
                 self.begin(lane, cx, Request { is_due: true, since: cx.now, ..request }.into());
             }
             Pending::Copied(response, from) => self.copy(cx, response, from),
+            Pending::Forwarded(waiting) => self.await_forwarded(lane, cx, waiting),
             Pending::LongResponse(long) => self.begin_long(lane, cx, long),
             Pending::Nothing if self.since > Nanos(0) => {
                 let until = self.since.plus(READ_TIMEOUT);

@@ -1,8 +1,11 @@
 //! The state of one connection, and the writing of its responses.
 
 mod dispatch;
+mod forward;
 mod input;
 mod upload;
+
+pub use input::{BODY_MAX, CROSS_SITE};
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use quorate_wire::http1::{Requests, put_close};
 
 use crate::archive::restore::{Restore, UploadHead};
 use crate::config::Guard;
+use crate::datacenters::Ticket;
 use crate::log_tail::LogTail;
 use crate::long::LongResponse;
 use crate::ops::Finish;
@@ -70,6 +74,8 @@ enum Pending {
     Lines(Box<LogTail>),
     /// Waiting to send the next part of an endless response.
     Repeat(Box<Request>),
+    /// Waiting for another datacenter, with the reply to send if it does not answer.
+    Forwarded(Box<(Ticket, Request, Reply)>),
 }
 
 impl Session {

@@ -88,6 +88,7 @@ refusals! {
     MEMBER_EXISTS FAILED_PRECONDITION "member ID already exist"
     URL_EXISTS FAILED_PRECONDITION "Peer URLs already exists"
     NOT_STARTED FAILED_PRECONDITION "re-configuration failed due to not enough started members"
+    UNHEALTHY UNAVAILABLE "unhealthy cluster"
     NOT_A_LEARNER FAILED_PRECONDITION "can only promote a learner member"
     LEARNER_LAGS FAILED_PRECONDITION "can only promote a learner member which is in sync with leader"
     TOO_MANY_LEARNERS FAILED_PRECONDITION "too many learner members in cluster"

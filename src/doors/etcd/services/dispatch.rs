@@ -241,7 +241,7 @@ impl Session {
                 });
                 Ok(())
             }
-            Phase::Permitted => self.propose_change(cx, stream, ok_reply(bytes)?.body),
+            Phase::Permitted => self.propose_change(door, cx, stream, ok_reply(bytes)?.body),
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
@@ -338,8 +338,7 @@ impl Session {
                 return Ok(());
             }
             Method::Defragment => {
-                let (header, revision) = (Header::of(cx.standing()), picture.revision());
-                self.respond(cx, stream, |out| header.put(out, revision));
+                self.respond(cx, stream, |_| {}); // etcd sends no header here.
                 return Ok(());
             }
             _ => None,

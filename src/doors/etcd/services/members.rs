@@ -1,6 +1,6 @@
 //! Membership changes and leadership transfer.
 
-use quorate_base::{self as base, MemberChange, NodeId, Verdict};
+use quorate_base::{self as base, MemberChange, Nanos, NodeId, Verdict};
 use quorate_door::{Cx, Standing};
 use quorate_realms::Member;
 use quorate_realms::core::Announced;
@@ -13,6 +13,9 @@ use crate::codec::records::{Header, member_id};
 use crate::state::call::{PendingChange, Phase};
 use crate::state::lane::Etcd;
 use crate::state::session::Session;
+
+/// How long a link must be up before the strict check counts it. etcd calls this its health interval.
+const STEADY: Nanos = Nanos(5_000_000_000);
 
 /// Validates the peer URLs in field `number` and returns the address of the first.
 fn address_in(message: &[u8], number: u64) -> Result<String, Refusal> {
@@ -87,10 +90,31 @@ fn apply(members: &mut Vec<Member>, change: &MemberChange) {
     }
 }
 
+/// etcd's strict check: would the voters that `up_for` reports as steadily linked still form a majority after the change?
+fn keeps_majority(
+    standing: &Standing,
+    change: &MemberChange,
+    up_for: impl Fn(NodeId) -> Option<Nanos>,
+) -> bool {
+    let voters = || standing.members.iter().filter(|member| member.votes).map(|member| member.node);
+    let is_steady = |node: &NodeId| *node == standing.me || up_for(*node).is_some_and(|span| span >= STEADY);
+    let (all, steady) = (voters().count(), voters().filter(is_steady).count());
+    match change {
+        MemberChange::Add { .. } => all == 1 || 2 * steady > all + 1,
+        MemberChange::Remove { node } if voters().any(|voter| voter == *node) => {
+            let is_down = *node != standing.me && up_for(*node).is_none();
+            // The leader refuses the removal of the last member, with a better message.
+            is_down || all == 1 || 2 * steady.saturating_sub(1) > all - 1
+        }
+        _ => true,
+    }
+}
+
 impl Session {
     /// Sends the change to the leader. The caller has passed the permission check.
     pub(crate) fn propose_change(
         &mut self,
+        door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         announced: &[u8],
@@ -98,6 +122,15 @@ impl Session {
         let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
         let message = std::mem::take(&mut call.message);
         let change = change_of(cx.standing(), call.method, &message, announced)?;
+        if let Some(counted) = door.config.counted.get().filter(|_| door.config.is_reconfig_strict) {
+            let up_for = |node: NodeId| {
+                let link = &counted.traffic[usize::from(node.0)];
+                (link.is_up.read() == 1).then(|| cx.now.since(Nanos(link.up_since.read())))
+            };
+            if !keeps_majority(cx.standing(), &change, up_for) {
+                return Err(grpc::UNHEALTHY);
+            }
+        }
         cx.change_members(change.clone(), u64::from(stream));
         call.phase = Phase::Changing(Box::new(PendingChange { change, announced: announced.to_vec() }));
         Ok(())
@@ -172,6 +205,25 @@ mod tests {
             assert_eq!(ask(bad), Err("etcdserver: given member URLs are invalid".to_owned()), "{bad:?}");
         }
         assert_eq!(ask(&["http://host:2380"]), Ok("host:2380".to_owned()));
+    }
+
+    #[test]
+    fn the_strict_check_counts_only_steady_links() {
+        let member = |node| Member { node: NodeId(node), votes: node < 4, address: String::new() };
+        let standing =
+            Standing { me: NodeId(1), members: (1..=4).map(member).collect(), ..Standing::default() };
+        let add = MemberChange::Add { node: NodeId(5), address: String::new(), votes: false };
+        let remove = |node| MemberChange::Remove { node: NodeId(node) };
+        let changes = [add, remove(1), remove(2), remove(3), remove(4)];
+        // The link to member 2 is steady, and the link to the learner is down.
+        for (third, allowed) in [
+            (Some(STEADY), [true; 5]),
+            (Some(Nanos(1)), [false, false, false, false, true]),
+            (None, [false, false, false, true, true]),
+        ] {
+            let up_for = |node: NodeId| [Some(STEADY), third, None][usize::from(node.0) - 2];
+            assert_eq!(changes.each_ref().map(|change| keeps_majority(&standing, change, up_for)), allowed);
+        }
     }
 
     #[test]

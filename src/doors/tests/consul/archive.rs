@@ -115,7 +115,7 @@ fn a_broken_archive_changes_nothing() {
 /// Regression: a string in place of a registration crashed the node.
 #[test]
 fn malformed_snapshot_records_are_skipped() {
-    let mut importer = Importer::new(vec!["node-1".into()], false, true);
+    let mut importer = Importer::new("dc1", vec!["node-1".into()], false, true);
     for bytes in [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"] {
         let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
         (0..=u8::MAX).for_each(|kind| importer.take(kind, &value));
@@ -133,7 +133,8 @@ fn a_long_record_is_parsed_in_linear_time() {
     let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
     packer.write_all(&text).unwrap();
     let archive = packer.finish().unwrap();
-    let (mut reader, began) = (Reader::new(Importer::new(vec![], false, true)), std::time::Instant::now());
+    let (mut reader, began) =
+        (Reader::new(Importer::new("dc1", vec![], false, true)), std::time::Instant::now());
     archive.chunks(1000).for_each(|part| reader.take(part).unwrap());
     assert!(reader.check().is_err() && began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
 }

@@ -176,7 +176,7 @@ fn a_snapshot_that_is_refused_ends_its_connection() {
     let within = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";
     for (guard, path, code) in [
         (Guard::Deny, "/v1/snapshot", "403"),
-        (Guard::Off, "/v1/snapshot?dc=x", "500"),
+        (Guard::Off, "/v1/snapshot?dc=x", "400"),
         (Guard::Off, "/v1/snapshot?stale", "500"),
         (Guard::Off, "/v1/snapshots", "404"),
     ] {

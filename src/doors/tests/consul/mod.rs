@@ -46,7 +46,7 @@ pub fn world() -> World {
 
 pub fn guarded(config: quorate_doors::consul::Config) -> World {
     let mut world = World::made(Bounds::default(), Machine::new(), 1, 0, etcd::Config::default(), config);
-    world.say(EdgeOut::Standing(alone(quorate_doors::consul::LEVEL).into()));
+    world.say(EdgeOut::Standing(alone(quorate_realms::catalog::grants::LOGIN_LEVEL).into()));
     world.say(EdgeOut::Serving(true));
     world.settle();
     world

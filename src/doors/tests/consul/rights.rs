@@ -21,6 +21,10 @@ const OTHER: &str = "22222222-2222-2222-2222-222222222222";
 
 const COORDINATE: &str = r#"{"Node":"node-1","Coord":{"Vec":[1,0,0,0,0,0,0,0]}}"#;
 
+const METHOD: &str = r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidationPubKeys":
+    ["-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#;
+const RULE: &str = r#"{"AuthMethod":"jwt","BindType":"service","BindName":"web"}"#;
+
 /// An example argument and body for each route. Names in braces are replaced by the ids of records that `Stage` creates.
 const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/", "app/a", ""),
@@ -70,8 +74,21 @@ const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("DELETE", "/v1/acl/role/", "{role}", ""),
     ("GET", "/v1/acl/templated-policy/name/", "builtin/dns", ""),
     ("POST", "/v1/acl/templated-policy/preview/", "builtin/service", r#"{"Name":"web"}"#),
-    ("GET", "/v1/acl/auth-method/", "none", ""),
-    ("GET", "/v1/acl/binding-rule/", "none", ""),
+    ("PUT", "/v1/acl/auth-method", "", METHOD),
+    ("GET", "/v1/acl/auth-method/", "jwt", ""),
+    ("PUT", "/v1/acl/auth-method/", "jwt", METHOD),
+    ("DELETE", "/v1/acl/auth-method/", "jwt", ""),
+    ("PUT", "/v1/acl/binding-rule", "", RULE),
+    ("GET", "/v1/acl/binding-rule/", "{rule}", ""),
+    ("PUT", "/v1/acl/binding-rule/", "{rule}", RULE),
+    ("DELETE", "/v1/acl/binding-rule/", "{rule}", ""),
+    ("PUT", "/v1/internal/agent/heartbeat", "", r#"{"Node":"app"}"#),
+    (
+        "POST",
+        "/v1/internal/query/execute",
+        "",
+        r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#,
+    ),
     ("POST", "/v1/internal/acl/authorize", "", r#"[{"Resource":"query","Access":"read"}]"#),
     ("POST", "/v1/query", "", r#"{"Name":"new","Service":{"Service":"web"}}"#),
     ("GET", "/v1/query/", "{query}", ""),
@@ -87,6 +104,7 @@ const EXAMPLES: &[(&str, &str, &str, &str)] = &[
 const ALSO: &[(&str, &[On])] = &[
     ("/v1/health/", &[On::Node, On::Service]),
     ("/v1/catalog/service/", &[On::Node]),
+    ("/v1/internal/query/", &[On::Node]),
     ("/v1/catalog/node/", &[On::Service]),
     ("/v1/catalog/node-services/", &[On::Service]),
 ];
@@ -116,6 +134,8 @@ impl Stage {
             ("query", "POST /v1/query", &with_token("all", OTHER)),
             ("", "PUT /v1/event/fire/deploy", ""),
             ("", "PUT /v1/coordinate/update", COORDINATE),
+            ("", "PUT /v1/acl/auth-method", METHOD),
+            ("rule", "PUT /v1/acl/binding-rule", RULE),
             ("tried", "PUT /v1/acl/policy", &policy("tried", rules)),
         ] {
             let (status, answer) = stage.ask("root", request, body);
@@ -191,11 +211,10 @@ fn every_route_needs_exactly_its_listed_permissions() {
         let also = ALSO.iter().filter(|(path, _)| shows(path)).flat_map(|(_, also)| *also);
         let needs: Vec<On> = also.copied().chain([on]).filter(|on| *on != On::Nothing).collect();
         let whole = Stage::play(&all_but(On::Nothing, "write"), route);
-        // Some routes fail anyway: there are no auth methods, no keyring and no second server.
-        let is_absent = whole.1.starts_with("this server has no")
-            || ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/", "/v1/agent/token/"]
-                .iter()
-                .any(|path| route.path.starts_with(path));
+        // Some routes fail anyway: there is no keyring and no second server.
+        let is_absent = ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"]
+            .iter()
+            .any(|path| route.path.starts_with(path));
         if !needs.is_empty() && whole.0 >= 300 && whole.0 != 404 && (!is_absent || whole.0 == 403) {
             wrong.push(format!("{} {} with all rights: {whole:?}", route.method, route.path));
         }
@@ -214,6 +233,18 @@ fn every_route_needs_exactly_its_listed_permissions() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Regression: the right on the name of any client host was enough to stop or reload a server.
+#[test]
+fn the_right_on_another_agent_does_not_reach_the_server() {
+    let mut stage = Stage::new(r#"agent "app" { policy = "write" }"#);
+    stage.ask("root", "PUT /v1/catalog/register", r#"{"Node":"app","Address":"10.0.0.9"}"#);
+    let from_app = format!("{TRIED}\r\nX-Quorate-Agent: app");
+    for request in ["PUT /v1/agent/leave", "PUT /v1/agent/reload", "GET /v1/agent/self?node=node-1"] {
+        assert_eq!(stage.ask(&from_app, request, "").0, 403, "{request}");
+    }
+    assert_eq!(stage.ask(&from_app, "GET /v1/agent/self", "").0, 200);
 }
 
 #[test]

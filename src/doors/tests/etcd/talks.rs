@@ -131,6 +131,28 @@ fn a_range_with_a_stalled_reader_releases_its_picture() {
     }
 }
 
+/// Regression: trailers followed half a message, so Go's client reported "unexpected EOF" in place of its deadline.
+#[test]
+fn a_deadline_within_a_response_resets_the_stream() {
+    let mut w = world();
+    let mut client = Client::new(&mut w, 0);
+    for n in 0..100 {
+        client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 20_000]));
+    }
+    let mut out = Vec::new();
+    client.grpc.timeout = "500m".into();
+    client.grpc.call(&mut out, RANGE, &put(b"k", b"l"));
+    w.net.stuck.push(client.conn);
+    w.bytes(client.conn, &out);
+    for _ in 0..100 {
+        w.settle();
+        w.now.0 += 10_000_000;
+    }
+    w.net.stuck.clear();
+    let heard: Vec<Heard> = (0..300).flat_map(|_| client.tell(&mut w, &[])).collect();
+    assert!(matches!(&heard[..], [Heard::Ended(_, _, why)] if why == "reset"), "{heard:?}");
+}
+
 #[test]
 fn a_lease_is_granted_renewed_and_revoked() {
     let mut w = world();

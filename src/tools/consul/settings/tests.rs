@@ -1,0 +1,114 @@
+//! Tests the conversion of Consul's keys for a server.
+
+use quorate_wire::hcl;
+
+use super::super::raw_settings::{RawSettings, read};
+use super::*;
+
+fn plan(flags: &[&str], file: &str) -> Result<Plan, String> {
+    let mut settings = Settings::default();
+    let mut raw = RawSettings::default();
+    raw.add(&hcl::parse(file).unwrap(), "");
+    let mut warnings = raw.apply(&mut settings)?;
+    let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
+    let raw = read(&flags).map_err(|why| format!("{why:?}"))?;
+    warnings.extend(raw.apply(&mut settings)?);
+    let mut plan = settings.plan(config::Args::default(), 2)?;
+    plan.warnings.splice(..0, warnings);
+    Ok(plan)
+}
+
+#[test]
+fn an_agents_file_becomes_a_configuration() {
+    let file = r#"
+            server = true
+            data_dir = "/d"
+            node_name = "one"
+            ports { http = 1, dns = -1, grpc = 5 }
+            acl = { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }
+            dns_config { service_ttl { "*" = "5s" }, max_stale = "1s" }
+            telemetry { prometheus_retention_time = "1h" }
+            check { id = "up", name = "up", ttl = "10s", service_id = "web" }
+            service { name = "web", port = 80, token = "own", check { http = "http://x", interval = "1s" } }
+            ui_config { enabled = true }
+            colour = "red"
+        "#;
+    let plan = plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
+    assert_eq!(plan.at, Some(Place::Tcp("127.0.0.1:7".parse().unwrap())), "a flag counts more than a file");
+    assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
+    assert_eq!((plan.config.log, &plan.config.data), (tracing::Level::ERROR, &PathBuf::from("/d")));
+    let consul = &plan.config.doors.consul;
+    assert_eq!((consul.name.as_deref(), &*consul.secrets.management), (Some("one"), "root"));
+    let all: Vec<_> = plan.definitions.iter().map(|one| (one.path, &*one.token)).collect();
+    assert_eq!(all, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
+    assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
+    assert_eq!(
+        plan.warnings,
+        ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"]
+    );
+}
+
+#[test]
+fn several_servers_know_each_other_by_name() {
+    let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
+    let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
+    let on = |at: &str| plan(&[&flags[..], &[at][..]].concat(), "").unwrap().config;
+    let (one, two) = (on("10.0.0.1"), on("10.0.0.2"));
+    assert_eq!((one.node.0, two.node.0, one.cluster), (1, 2, two.cluster));
+    assert!(one.cluster.is_some());
+}
+
+#[test]
+fn https_is_served_with_the_certificates_that_consul_had() {
+    let https = |file: &str| {
+        let plan = plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
+        let at = plan.config.listen.iter().find(|(by, _)| *by == IN_TLS).map(|(_, at)| at.port());
+        assert_eq!((at, &plan.warnings[..]), (Some(8501), &[][..]));
+        let paths = plan.config.by_host.unwrap().clients.unwrap();
+        let [cert, key] = [&paths.cert, &paths.key].map(|file| file.display().to_string());
+        (cert, key, paths.ca.map(|ca| ca.display().to_string()), paths.is_strict)
+    };
+    let files = "cert_file = \"c\", key_file = \"k\", ca_file = \"a\", verify_outgoing = true";
+    let wanted = |cert: &str, ca: Option<&str>, is_strict| {
+        (cert.to_string(), "k".to_string(), ca.map(str::to_owned), is_strict)
+    };
+    assert_eq!(https(files), wanted("c", None, false));
+    assert_eq!(https(&format!("{files}, verify_incoming_https = true")), wanted("c", Some("a"), false));
+    let within = |more: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {more} }}");
+    assert_eq!(https(&within("grpc { use_auto_cert = true }")), wanted("c", Some("a"), false));
+    let own = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
+    assert_eq!(https(&within(own)), wanted("own", None, true));
+    let twice = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {own} }}");
+    assert_eq!(https(&twice), wanted("own", None, true));
+}
+
+#[test]
+fn invalid_settings_are_refused_with_a_remedy() {
+    for (flags, file, remedy) in [
+        (&["-dev", "-node-id=1"][..], "", "UUID"),
+        (&["-dev", "-datacenters=far"], "", "NAME=HOST:PORT"),
+        (&["-server"], "", "data_dir cannot be empty"),
+        (&["-server", "-data-dir=d", "-bootstrap-expect=3"], "", "-members"),
+        (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
+        (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
+        (&["-dev", "-https-port=8501"], "key_file = \"k\"", "tls.defaults.cert_file is missing"),
+        (
+            &["-dev", "-https-port=1"],
+            "cert_file = \"c\", key_file = \"k\", verify_incoming = true",
+            "ca_file is",
+        ),
+        (&["-dev"], "tls { defaults { ca_path = \"/ca\" } }", "into one"),
+        (
+            &["-dev", "-bind=10.0.0.1", "-members=1=10.0.0.1:1,2=10.0.0.2:1"],
+            "verify_outgoing = true",
+            "node-ID.quorate",
+        ),
+        (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
+        (&["-dev", "-colour=red"], "", "-help"),
+    ] {
+        let why = plan(flags, file).map(|plan| plan.at).unwrap_err();
+        assert!(why.contains(remedy), "{flags:?} {file}: {why}");
+    }
+    let dev = plan(&["-dev", "-ui"], "").unwrap();
+    assert!(dev.forgets && dev.at == Some(Place::Tcp("127.0.0.1:8500".parse().unwrap())));
+}
