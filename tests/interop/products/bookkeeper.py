@@ -22,7 +22,7 @@ def start(world):
         settings += [f"ledgerDirectories={name}/ledgers"]
         world.spawn(name, *java, "org.apache.bookkeeper.server.Main", "-c", world.file(f"{name}.conf", "\n".join(settings)))
     until(lambda: world.count_in_logs("Started component bookie-server") == 3)
-    call = world.java_client(java, "BookKeeperWork", uri)
+    call = world.client(java, "BookKeeperWork", uri)
 
     def found(_):
         return {"create ledger": json.loads(call("ledgers")), "append": json.loads(call("entries"))}

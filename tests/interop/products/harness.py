@@ -119,7 +119,7 @@ def observe(world, product):
         "errors": {name: len(worker.errors) for name, worker in workers.items()},
         "missing": {name: sorted(acknowledged[name] - set(found)) for name, found in product.found(acknowledged).items()},
         "exited": [name for name, process in world.processes.items() if process.poll() is not None],
-        "haproxy": "haproxy" in world.processes,
+        "agent": "agent" in world.processes,
         "notes": product.notes(),
     }
 

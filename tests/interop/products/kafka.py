@@ -18,7 +18,7 @@ def start(world):
         settings = [f"zookeeper.connect={zookeeper}", f"broker.id={number}", f"listeners=PLAINTEXT://{address}"]
         settings += [f"log.dirs=broker-{number}", "min.insync.replicas=2", "log.cleaner.enable=false"]
         world.spawn(f"broker-{number}", *java, "kafka.Kafka", world.file(f"broker-{number}.properties", "\n".join(settings)))
-    call = world.java_client(java, "KafkaWork", ",".join(brokers), zookeeper)
+    call = world.client(java, "KafkaWork", ",".join(brokers), zookeeper)
     call("produce")
     controller = next(name for name in world.processes if "successfully elected as the controller" in world.log(name))
 

@@ -25,6 +25,16 @@ def conda(name, *packages):
     return home / "bin"
 
 
+def python(name, *requirements):
+    """Returns the command that runs Python with these packages."""
+    home = CACHE / name
+    if not (home / "installed").exists():
+        subprocess.run(["python3", "-m", "venv", "--clear", home], check=True)
+        subprocess.run([home / "bin/pip", "-q", "install", *requirements], check=True)
+        (home / "installed").touch()
+    return home / "bin/python"
+
+
 def go(name, module, version):
     """Returns the program of a Go module. `go install` would reject a module that has replace directives."""
     home = CACHE / f"{name}-{version}"

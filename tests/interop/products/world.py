@@ -126,14 +126,12 @@ class World:
         self.ask("etcd", "/v3/kv/put", {"key": key, "value": value})
 
     def consul_address(self):
-        """Returns one address for a product that accepts only one: HAProxy's, or with DIRECT=1 that of node 1."""
+        """Returns one address for a product that accepts only one: a client agent's, or with DIRECT=1 that of node 1."""
         if os.environ.get("DIRECT"):
             return self.addresses("consul")[0]
-        address = f"127.0.0.1:{self.port()}"
-        lines = ["listen consul", f"bind {address}", "mode tcp", "option redispatch 1", "retries 3", "timeout connect 1s"]
-        lines += ["timeout client 11m", "timeout server 11m"]
-        lines += [f"server node-{node['id']} {node['consul']} check" for node in self.nodes()]
-        self.spawn("haproxy", packages.need("haproxy", "HAProxy"), "-db", "-f", self.file("haproxy.cfg", "\n".join(lines) + "\n"))
+        port, servers = self.port(), [f"-retry-join={address}" for address in self.addresses("consul")]
+        self.spawn("agent", self.quorate, "consul", "agent", "-data-dir=agent", f"-http-port={port}", "-dns-port=-1", *servers)
+        address = f"127.0.0.1:{port}"
         until(lambda: http(f"http://{address}/v1/status/leader"), 10)
         return address
 
@@ -143,10 +141,10 @@ class World:
         subprocess.run([packages.need("javac", "a JDK, 17 or newer"), *options, *(HERE / name for name in sources)], check=True)
         return [*packages.JAVA, "-cp", f"{self.directory}/classes:{jars}"]
 
-    def java_client(self, java, main, *arguments):
-        """Starts a program that uses Operations.java, and returns a function that calls one of its operations."""
+    def client(self, command, main, *arguments):
+        """Starts a program that serves its operations over HTTP, as Operations.java does, and returns a function that calls one of its operations."""
         port = self.port()
-        self.spawn("client", *java, main, port, *arguments)
+        self.spawn("client", *command, main, port, *arguments)
 
         def call(operation, number=0):
             return http(f"http://127.0.0.1:{port}/{operation}?{number}", timeout=90)
