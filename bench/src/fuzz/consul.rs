@@ -306,7 +306,7 @@ pub fn snapshot(rng: &mut Rng) -> bool {
         spoil(rng, &mut archive);
     }
     let (mut reader, mut import) =
-        (Reader::new(Importer::new(vec!["node-1".into()], false, true)), Import::default());
+        (Reader::new(Importer::new("dc1", vec!["node-1".into()], false, true)), Import::default());
     for part in archive.chunks(rng.between(1, 8000) as usize) {
         let taken = reader.take(part);
         reader.importer.chunk(1).into_iter().for_each(|ops| import.take(&ops));
