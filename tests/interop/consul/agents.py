@@ -56,7 +56,8 @@ def files(world):
     """A script runs on its agent's host, and a reload replaces the files' services."""
     node = world.b.must("GET /v1/catalog/node/app-4")["Node"]
     assert (node["ID"], node["Address"], node["Meta"]["rack"]) == (NODE_ID, world.a.address, "7"), node
-    assert world.a.must("GET /v1/agent/self")["Config"]["NodeName"] == "app-4"
+    own = world.a.must("GET /v1/agent/self")
+    assert (own["Config"]["NodeName"], own["Stats"]["consul"]["server"]) == ("app-4", "false")
     assert {"app-4", "app-5"} < {member["Name"] for member in world.a.must("GET /v1/agent/members")}
     broken = world.b.write("broken", None)
     eventually(lambda: world.healthy() == ["app-4"])

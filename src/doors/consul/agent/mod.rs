@@ -25,7 +25,7 @@ use crate::progress::{Progress, ReadResult, ready};
 use crate::records::fields;
 use crate::refusal::{Refused, decode_error};
 use crate::reply::Reply;
-use crate::request::Request;
+use crate::request::{Request, Via};
 use crate::{host, rows, shapes};
 
 /// Serf's member status codes.
@@ -137,10 +137,11 @@ pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply:
         None => put_client_member(object.name("Member"), context, &node, state),
     }
     let mut stats = Object::begin(object.name("Stats"));
-    let leads = context.standing.leader == Some(context.standing.me);
+    let is_server = !matches!(request.via, Via::Agent(_));
+    let leads = is_server && context.standing.leader == Some(context.standing.me);
     let mut consul = Object::begin(stats.name("consul"));
     consul.text("leader", if leads { "true" } else { "false" });
-    consul.text("server", "true");
+    consul.text("server", if is_server { "true" } else { "false" });
     consul.end();
     stats.end();
     let meta = fields(node.body).remove("Meta").unwrap_or_default();
