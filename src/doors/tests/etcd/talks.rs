@@ -22,6 +22,13 @@ pub fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
     })
 }
 
+/// Writes the keys from `k000` on.
+fn fill(w: &mut World, client: &mut Client, keys: usize, value: &[u8]) {
+    for n in 0..keys {
+        assert_eq!(client.call(w, PUT, &put(format!("k{n:03}").as_bytes(), value)).1, 0);
+    }
+}
+
 fn revision(response: &[u8]) -> u64 {
     number_in(within(response, 1), 3)
 }
@@ -52,10 +59,7 @@ fn a_put_is_visible_to_ranges_and_watches() {
 fn a_long_range_is_one_response_of_one_revision() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
-    for n in 0..300 {
-        let (_, code, _) = client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 20_000]));
-        assert_eq!(code, 0);
-    }
+    fill(&mut w, &mut client, 300, &[7; 20_000]);
     let all = message(|out| {
         put_bytes(out, 1, b"k");
         put_bytes(out, 2, b"l");
@@ -71,9 +75,7 @@ fn a_long_range_is_one_response_of_one_revision() {
 fn unread_ranges_are_not_polled() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
-    for n in 0..300 {
-        client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 4_000]));
-    }
+    fill(&mut w, &mut client, 300, &[7; 4_000]);
     let (all, mut out) = (put(b"k", b"l"), Vec::new());
     for _ in 0..20 {
         client.grpc.call(&mut out, RANGE, &all);
@@ -98,12 +100,7 @@ fn a_range_with_a_stalled_reader_releases_its_picture() {
     for compacts in [false, true] {
         let mut w = world();
         let (mut client, mut other) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
-        let fill = |w: &mut World, other: &mut Client, byte: u8| {
-            for n in 0..100 {
-                other.call(w, PUT, &put(format!("k{n:03}").as_bytes(), &[byte; 20_000]));
-            }
-        };
-        fill(&mut w, &mut other, 7);
+        fill(&mut w, &mut other, 100, &[7; 20_000]);
         let mut out = Vec::new();
         client.grpc.call(&mut out, RANGE, &put(b"k", b"l"));
         w.net.stuck.push(client.conn);
@@ -112,7 +109,7 @@ fn a_range_with_a_stalled_reader_releases_its_picture() {
             w.settle();
             w.now.0 += 10_000_000;
         }
-        fill(&mut w, &mut other, 8);
+        fill(&mut w, &mut other, 100, &[8; 20_000]);
         if compacts {
             other.call(&mut w, "/etcdserverpb.KV/Compact", &message(|out| put_number(out, 1, 201)));
         }
@@ -136,9 +133,7 @@ fn a_range_with_a_stalled_reader_releases_its_picture() {
 fn a_deadline_within_a_response_resets_the_stream() {
     let mut w = world();
     let mut client = Client::new(&mut w, 0);
-    for n in 0..100 {
-        client.call(&mut w, PUT, &put(format!("k{n:03}").as_bytes(), &[7; 20_000]));
-    }
+    fill(&mut w, &mut client, 100, &[7; 20_000]);
     let mut out = Vec::new();
     client.grpc.timeout = "500m".into();
     client.grpc.call(&mut out, RANGE, &put(b"k", b"l"));
