@@ -2,10 +2,10 @@
 //!
 //! In a table larger than the processor's caches, a look-up mostly waits for memory: each node points to the next one,
 //! and the commands of a batch are executed one after the other. Here several keys are followed level by level, so that
-//! their nodes are fetched from memory at once. The writes that follow use the paths that were found, instead of
-//! searching again.
+//! their nodes are fetched from memory at once. A node is several allocations, so each level takes several steps, and each
+//! step prefetches what the next one reads. The writes that follow use the paths that were found, instead of searching again.
 
-use super::inner::{Children, Inner, Node};
+use super::inner::{Children, Inner, Narrowed, Node};
 use super::leaf::Leaf;
 use super::page::{Page, View};
 use super::{KEYS_AHEAD, Table, Way};
@@ -62,41 +62,60 @@ impl Table {
         let ahead = self.ahead.get_or_insert_default();
         (ahead.next, ahead.end) = (0, keys.len().min(KEYS_AHEAD));
         ahead.ways = Default::default();
-        let mut nodes: [Option<&Inner>; KEYS_AHEAD] = [Some(root); KEYS_AHEAD];
+        let keys = &keys[..ahead.end];
+        let mut nodes: [&Inner; KEYS_AHEAD] = [root; KEYS_AHEAD];
+        let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; KEYS_AHEAD] = [None; KEYS_AHEAD];
-        let mut left = true;
-        while std::mem::take(&mut left) {
-            for (((node, leaf), (_, way)), key) in
-                nodes.iter_mut().zip(&mut leaves).zip(&mut ahead.ways).zip(keys)
-            {
-                let Some(inner) = node.take() else { continue };
-                let at = inner.find(key.as_ref());
+        // All leaves have the same depth.
+        while let Some(first) = nodes.first() {
+            let is_last = matches!(first.children, Children::Leaves(_));
+            let ways = ahead.ways.iter_mut().map(|(_, way)| way);
+            let children = children_of(nodes, keys);
+            for (((node, at), leaf), way) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(ways) {
                 way.note(at);
-                match &inner.children {
+                match &node.children {
                     Children::Leaves(pages) => {
                         // Head and slots.
-                        *leaf = pages[at].here().inspect(|page| fetch_lines(page, 0, 4));
+                        *leaf = pages[at].here().inspect(|page| fetch_lines(page.as_ptr(), 4));
                     }
                     Children::Inners(inners) => {
-                        let inner: &Inner = &inners[at];
-                        fetch(std::ptr::from_ref(inner).cast());
-                        (*node, left) = (Some(inner), true);
+                        *node = &inners[at];
+                        fetch_lines(std::ptr::from_ref(*node).cast(), 3);
                     }
                 }
             }
+            if is_last {
+                break;
+            }
+            nodes.iter().for_each(|node| node.fetch_sample());
         }
         for ((leaf, (of, way)), key) in leaves.iter().zip(&mut ahead.ways).zip(keys) {
             let Some(page) = leaf else { continue };
             if let Some((place, at)) = View(page).likely(key.as_ref()) {
-                fetch_lines(page, at, 3);
+                fetch_lines(page.as_ptr().wrapping_add(at), 3);
                 (*of, way.level, way.place) = (tag(key.as_ref()), 0, Ok(place));
             }
         }
     }
 }
 
-fn fetch_lines(page: &Page, at: usize, lines: usize) {
-    (0..lines).for_each(|line| fetch(page.as_ptr().wrapping_add(at + line * 64)));
+/// `Inner::find` for each node and its key.
+#[inline]
+fn children_of(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; KEYS_AHEAD] {
+    let (mut halves, mut children) = ([Narrowed::Child(0); KEYS_AHEAD], [0; KEYS_AHEAD]);
+    for ((half, node), key) in halves.iter_mut().zip(nodes).zip(keys) {
+        *half = node.narrow(key.as_ref());
+    }
+    for (((child, half), node), key) in children.iter_mut().zip(halves).zip(nodes).zip(keys) {
+        *child = node.finish(half, key.as_ref());
+    }
+    children
+}
+
+/// Prefetches consecutive cache lines.
+#[inline]
+pub(crate) fn fetch_lines(from: *const u8, lines: usize) {
+    (0..lines).for_each(|line| fetch(from.wrapping_add(line * 64)));
 }
 
 /// Prefetches a cache line.

@@ -1,6 +1,6 @@
 //! An inner node: children of one kind, and the separators between them.
 //!
-//! Inner nodes are few (one for a hundred leaves) and stay in the cache, so they use plain vectors. All separators of a
+//! Inner nodes are few (one for a hundred leaves), so they use plain vectors. All separators of a
 //! node share a prefix. The first eight bytes after it are stored in a separate vector, and a search reads nothing else
 //! unless two of them are equal.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::leaf::Leaf;
 use super::page::{self, PAGE_LOW, PAGE_MAX, Put, View};
 use super::tray::Tray;
-use super::{FIRST, Way};
+use super::{FIRST, Way, fetch, fetch_lines};
 
 /// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
 /// of its children.
@@ -59,6 +59,15 @@ struct Separators {
     sample: Vec<u64>,
 }
 
+/// A search of a node that is half done.
+#[derive(Clone, Copy)]
+pub(super) enum Narrowed {
+    /// The child is known already.
+    Child(usize),
+    /// The key's head is among the `LINE` heads from `start` on.
+    Line { head: u64, start: usize },
+}
+
 fn head_of(tail: &[u8]) -> u64 {
     if let Some(eight) = tail.first_chunk::<8>() {
         return u64::from_be_bytes(*eight);
@@ -83,17 +92,32 @@ impl Separators {
     /// The number of separators that are not greater than `key`, which is the index of the child to search.
     #[inline]
     fn find(&self, key: &[u8]) -> usize {
+        self.finish(self.narrow(key), key)
+    }
+
+    /// The first half of `find`, which reads only the shared prefix and the sample.
+    #[inline]
+    fn narrow(&self, key: &[u8]) -> Narrowed {
         if self.ends.is_empty() {
-            return 0;
+            return Narrowed::Child(0);
         }
         let shared = &self.bytes[..self.shared];
         let Some(tail) = key.strip_prefix(shared) else {
-            return if key < shared { 0 } else { self.len() };
+            return Narrowed::Child(if key < shared { 0 } else { self.len() });
         };
         let head = head_of(tail);
         // Not a binary search: this way all cache lines are fetched at once.
         let line = self.sample.iter().map(|&h| usize::from(h < head)).sum::<usize>();
-        let start = line.saturating_sub(1) * LINE;
+        Narrowed::Line { head, start: line.saturating_sub(1) * LINE }
+    }
+
+    /// The second half of `find`.
+    #[inline]
+    fn finish(&self, narrowed: Narrowed, key: &[u8]) -> usize {
+        let (head, start) = match narrowed {
+            Narrowed::Child(at) => return at,
+            Narrowed::Line { head, start } => (head, start),
+        };
         let rest = &self.heads[start..self.heads.len().min(start + LINE)];
         let mut at = start + rest.iter().map(|&h| usize::from(h < head)).sum::<usize>();
         if self.heads.get(at) != Some(&head) {
@@ -239,6 +263,39 @@ impl Inner {
     #[inline]
     pub fn find(&self, key: &[u8]) -> usize {
         self.separators.find(key)
+    }
+
+    /// Prefetches what `narrow` reads.
+    #[inline]
+    pub fn fetch_sample(&self) {
+        let Separators { bytes, sample, .. } = &self.separators;
+        fetch(bytes.as_ptr());
+        fetch_lines(sample.as_ptr().cast(), 3);
+    }
+
+    /// The first half of `find`. It prefetches what `finish` reads.
+    #[inline]
+    pub fn narrow(&self, key: &[u8]) -> Narrowed {
+        let narrowed = self.separators.narrow(key);
+        if let Narrowed::Line { start, .. } = narrowed {
+            fetch_lines(self.separators.heads.as_ptr().wrapping_add(start).cast(), 2);
+        }
+        narrowed
+    }
+
+    /// The second half of `find`. It prefetches the node's entry for the child.
+    #[inline]
+    pub fn finish(&self, narrowed: Narrowed, key: &[u8]) -> usize {
+        let at = self.separators.finish(narrowed, key);
+        match &self.children {
+            Children::Leaves(leaves) => {
+                let leaf = leaves.as_ptr().wrapping_add(at).cast::<u8>();
+                fetch(leaf);
+                fetch(leaf.wrapping_add(size_of::<Leaf>() - 1)); // It may span two cache lines.
+            }
+            Children::Inners(inners) => fetch(inners.as_ptr().wrapping_add(at).cast()),
+        }
+        at
     }
 
     /// A node without children, for `push`.

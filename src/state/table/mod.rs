@@ -33,7 +33,7 @@ pub use changes::Changed;
 pub(crate) use changes::{FIRST, Keys};
 pub use cursor::{Ascend, Descend};
 use foresee::Ahead;
-pub(crate) use foresee::fetch;
+pub(crate) use foresee::{fetch, fetch_lines};
 pub use frozen::Frozen;
 pub(crate) use image::{Image, Unpacker};
 use inner::{Children, Inner, Node};
@@ -56,7 +56,7 @@ const STORED_KEY_MAX: usize = KEY_MAX + 2;
 const DEPTH: usize = 12;
 
 /// The maximum number of keys for `Table::foresee`: with more, prefetched data would be evicted before it is used.
-pub const KEYS_AHEAD: usize = 8;
+pub const KEYS_AHEAD: usize = 16;
 
 pub struct Table {
     root: Node,

@@ -46,6 +46,23 @@ fn value(rng: &mut Rng) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
+/// A wrong path would go unnoticed elsewhere, because the write then searches again.
+#[test]
+fn foresee_finds_the_path_to_each_key_of_a_deep_table() {
+    let (mut table, mut rng) = (Table::new(), Rng::new(1));
+    let key = |nth: u64| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+    (0..20_000).for_each(|nth| assert!(!table.put(&key(nth), &[7; 200])));
+    let Node::Inner(root) = &table.root else { panic!("the table has one leaf") };
+    assert!(matches!(root.children, inner::Children::Inners(_)), "the table has two levels");
+    for count in 0..=KEYS_AHEAD {
+        let keys: Vec<_> = (0..count).map(|_| key(rng.below(20_000))).collect();
+        table.foresee(&keys);
+        for key in &keys {
+            assert!(table.foreseen(key).is_some(), "{key:?} of {count} keys");
+        }
+    }
+}
+
 #[test]
 fn a_table_does_what_a_btreemap_does() {
     for seed in 0..24 {

@@ -7,6 +7,7 @@
 //! are linked later, many at a time, and the processor can fetch their memory at once.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use crate::table::fetch;
 
@@ -16,9 +17,6 @@ const CHUNK: usize = 4096;
 pub(super) const LATE: u64 = 256;
 /// Bits of a jump's distance: 134 million entries. Longer jumps are not stored.
 const FAR: u32 = 27;
-/// How many entries ahead memory is prefetched for linking: first the previous entry of the chain, then the target of
-/// that entry's jump.
-const AHEAD: u64 = 12;
 
 #[derive(Default)]
 pub(super) struct Links {
@@ -93,9 +91,10 @@ impl Links {
     }
 
     fn link_late(&mut self) {
-        for number in self.linked.max(self.first)..self.end {
+        let late = self.linked.max(self.first)..self.end;
+        self.foresee(late.clone());
+        for number in late {
             let mut link = self.at(number);
-            self.foresee(number + AHEAD);
             let Some(back) = link.back_from(number).filter(|back| *back >= self.first) else { continue };
             let before = self.at(back);
             // Entries in the trail are in memory, so there are fewer than 2^32: those would take a hundred gigabytes.
@@ -114,22 +113,17 @@ impl Links {
         self.linked = self.end;
     }
 
-    /// Prefetches the memory that linking this entry will touch.
-    fn foresee(&self, number: u64) {
-        let back = |number| self.at(number).back_from(number).filter(|back| *back >= self.first);
-        if number + AHEAD < self.end
-            && let Some(back) = back(number + AHEAD)
-        {
-            let (chunk, at) = self.place(back);
+    /// Prefetches the memory that linking these entries will touch: the previous entry of each chain, then the target of that
+    /// entry's jump.
+    fn foresee(&self, numbers: Range<u64>) {
+        let is_kept = |number: &u64| *number >= self.first;
+        let touch = |number| {
+            let (chunk, at) = self.place(number);
             fetch((&raw const self.chunks[chunk][at]).cast());
-        }
-        if number < self.end
-            && let Some(back) = back(number)
-            && let Some(over) = self.at(back).jump_from(back).filter(|over| *over >= self.first)
-        {
-            let (chunk, at) = self.place(over);
-            fetch((&raw const self.chunks[chunk][at]).cast());
-        }
+        };
+        let backs = numbers.filter_map(|number| self.at(number).back_from(number)).filter(is_kept);
+        backs.clone().for_each(touch);
+        backs.filter_map(|back| self.at(back).jump_from(back)).filter(is_kept).for_each(touch);
     }
 
     pub fn let_go(&mut self, below: u64) {

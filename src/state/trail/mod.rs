@@ -21,6 +21,7 @@ use links::Links;
 use quorate_base::sum::{hash64, hash128_seeded};
 
 use crate::table::OutOfOrder;
+use crate::table::fetch_lines;
 use crate::varint;
 
 /// A block is full with the entry that reaches this size. 4 GiB are eight thousand blocks, which take less than a millisecond
@@ -225,6 +226,8 @@ impl Trail {
             turns.push(block.ends.len() as u32);
         }
         let before = block.bytes.len();
+        // A new block is not in the cache, and the next atomic instruction would wait for each store to it.
+        fetch_lines(block.bytes.as_ptr().wrapping_add(before + 1024), 3);
         write(&mut block.bytes);
         let after = block.bytes.len();
         block.ends.push((after as u32).to_le_bytes());
