@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Config, Grant, Op, Put, Range, Session};
+use quorate_realms::machine::FEATURE;
 use support::cluster::{QUORATE, get};
 use support::keeper::Keeper;
 use support::ports::free_port;
@@ -36,16 +37,25 @@ struct Server {
 
 impl Server {
     fn start(data: &Path) -> Server {
+        Server::start_with(data, &[])
+    }
+
+    fn start_with(data: &Path, flags: &[&str]) -> Server {
         let [native, zk, admin] = [(); 3].map(|()| free_port().to_string());
         let mut command = Command::new(QUORATE);
         command
             .args(["serve", "--cores", "1", "--native", &native, "--zk", &zk, "--admin", &admin, "--data"]);
-        let child = command.arg(data).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+        let child = command.arg(data).args(flags).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let server = Server { child, native, zk, admin: admin.parse().unwrap() };
         let ready =
             within(PATIENCE, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
         ready.expect("a node alone is soon ready");
         server
+    }
+
+    fn level(&self) -> Option<u64> {
+        let answer = get(self.admin, "/status");
+        serde_json::from_str::<serde_json::Value>(answer.split_once("\r\n\r\n")?.1).ok()?["level"].as_u64()
     }
 
     fn client(&self) -> Client {
@@ -138,6 +148,14 @@ fn scratch() -> tempfile::TempDir {
     tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
 }
 
+fn unpack(version: &str) -> tempfile::TempDir {
+    let scratch = scratch();
+    let unpacked =
+        Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(scratch.path()).status();
+    assert!(unpacked.unwrap().success());
+    scratch
+}
+
 /// Goal: this build opens the directory of any earlier release, and finds all data.
 #[test]
 fn directories_of_all_releases_open() {
@@ -147,10 +165,7 @@ fn directories_of_all_releases_open() {
     for line in releases.lines() {
         let version = line.split(' ').next().unwrap();
         println!("a directory of {version}");
-        let scratch = scratch();
-        let unpacked =
-            Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(scratch.path()).status();
-        assert!(unpacked.unwrap().success());
+        let scratch = unpack(version);
         let data = scratch.path().join("data");
         for _ in 0..2 {
             let server = Server::start(&data);
@@ -158,6 +173,23 @@ fn directories_of_all_releases_open() {
             server.client().put(b"new", b"written by this build").unwrap();
             server.stop();
         }
+    }
+}
+
+/// Goal: an operator can keep the way back open, and a hold that comes too late does no harm.
+#[test]
+fn a_held_feature_level_neither_rises_nor_falls() {
+    let (scratch, hold) = (unpack("0.2.1"), ["--hold-feature-level", "2"]);
+    for (flags, level) in [(&hold[..], 2), (&[], FEATURE), (&hold, FEATURE)] {
+        let server = Server::start_with(&scratch.path().join("data"), flags);
+        // A leader proposes a level as soon as it can, so these writes come after it.
+        for _ in 0..20 {
+            server.client().put(b"new", b"written by this build").unwrap();
+        }
+        let has_level = within(PATIENCE, || server.level().filter(|found| *found >= level.into()));
+        assert_eq!(has_level, Some(level.into()), "with {flags:?}");
+        check(&server);
+        server.stop();
     }
 }
 

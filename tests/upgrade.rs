@@ -1,7 +1,7 @@
 //! Processes of several builds in one cluster, under load: upgraded, downgraded, upgraded again, and raised to a feature level
 //! that exists only in tests.
 //!
-//! `scripts/upgrade` builds them and names them in `QUORATE_OLD` (the oldest supported release), `QUORATE_NEW` (this one) and
+//! `scripts/upgrade` builds them and names them in `QUORATE_OLD` (the release before), `QUORATE_NEW` (this one) and
 //! `QUORATE_NEXT` (this one with the feature `next`).
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
@@ -37,6 +37,16 @@ fn roll(cluster: &mut Cluster, crowd: &Crowd, name: &str, ids: std::ops::RangeIn
     println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), crowd.acks());
 }
 
+/// Sets or removes `hold-feature-level` in the configuration of all nodes. They read it at their next start.
+fn hold(cluster: &Cluster, is_held: bool) {
+    let line = format!("hold-feature-level = {}\n", FEATURE - 1);
+    for id in 1..=3 {
+        let path = cluster.dir.join(format!("node-{id}.toml"));
+        let others = std::fs::read_to_string(&path).unwrap().replace(&line, "");
+        std::fs::write(path, if is_held { line.clone() + &others } else { others }).unwrap();
+    }
+}
+
 fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status().and_then(|status| status["level"].as_u64()))
 }
@@ -68,8 +78,22 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     // As long as one member runs the older release, the others can be downgraded to it.
     roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=2);
     roll(&mut cluster, &crowd, "QUORATE_OLD", 1..=2);
+    // With a held level, all of them can.
+    hold(&cluster, true);
+    roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=3);
+    hold(&cluster, false);
+    roll(&mut cluster, &crowd, "QUORATE_OLD", 1..=3);
     roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=3);
     is_raised(&mut cluster, &crowd, FEATURE, "QUORATE_NEW", "QUORATE_OLD");
+    crowd.while_paused(|| cluster.assert_equal_states());
+    audit(&cluster.nodes(), &crowd.finish());
+}
+
+#[test]
+#[ignore = "scripts/upgrade builds what it needs"]
+fn this_release_can_be_upgraded_to_a_later_one() {
+    let mut cluster = Cluster::start_by("upgrade-next", &build("QUORATE_NEW"));
+    let crowd = Crowd::start(cluster.servers(), 6, 12);
     roll(&mut cluster, &crowd, "QUORATE_NEXT", 1..=3);
     is_raised(&mut cluster, &crowd, FEATURE_OF_TESTS, "QUORATE_NEXT", "QUORATE_NEW");
     crowd.while_paused(|| cluster.assert_equal_states());

@@ -32,6 +32,9 @@ pub enum Runtime {
     Glommio,
 }
 
+/// Below this level members have no keys, and most of the etcd and Consul doors do not work.
+const HOLD_LEAST: u16 = 2;
+
 pub(crate) const NO_GLOMMIO: &str =
     "this build has no glommio; choose `ring`, or build with `--features glommio`";
 
@@ -114,6 +117,10 @@ keys! {
         /// runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires. Before
         /// you switch this off, keep the node stopped for --patience-ms [default: no]
         pub lease_reads: bool,
+        /// Keep the cluster from rising above this feature level, so that all members can return to an older release: 2 for
+        /// 0.2.1. It never lowers the level [default: the level rises once all members support it]
+        #[arg(value_name = "LEVEL")]
+        pub hold_feature_level: u16,
         /// The system that `quorate move` follows: etcd. Give every node the same --move-* flags, because each talks to it.
         #[arg(value_name = "SYSTEM")]
         pub move_from: String,
@@ -175,6 +182,7 @@ pub struct Config {
     pub heartbeat: Nanos,
     pub patience: Nanos,
     pub lease_reads: bool,
+    pub hold_feature_level: Option<u16>,
     /// The process ends once its node has been removed from the cluster.
     pub ends_when_removed: bool,
     /// `None`: the node is not configured for a move.
@@ -329,6 +337,9 @@ impl Args {
         if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::LEAST) {
             return Err(bad("memory", format!("at least {}M", crate::budget::LEAST >> 20)));
         }
+        if self.hold_feature_level.is_some_and(|level| level < HOLD_LEAST) {
+            return Err(bad("hold-feature-level", format!("at least {HOLD_LEAST}, the level of 0.2.1")));
+        }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let patience = self.patience_ms.unwrap_or(900);
         if heartbeat == 0 || patience < 3 * heartbeat {
@@ -370,6 +381,7 @@ impl Args {
             heartbeat: Nanos::from_millis(heartbeat),
             patience: Nanos::from_millis(patience),
             lease_reads: self.lease_reads.unwrap_or(false),
+            hold_feature_level: self.hold_feature_level,
             ends_when_removed: false,
             moves: self.moves()?,
             log: log.parse().map_err(|_| {

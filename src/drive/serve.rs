@@ -78,6 +78,7 @@ pub fn serve_with(
     let mut tuning = Tuning { seed: random(), order: OrderLimits::of(&params), ..Tuning::default() };
     (tuning.timing.heartbeat, tuning.timing.patience) = (config.heartbeat, config.patience);
     tuning.timing.lease = config.lease_reads;
+    tuning.hold = config.hold_feature_level;
     tuning.kv_compacts = config.kv_compacts.then_some(u64::MAX);
     let memory = config.memory.unwrap_or_else(budget::default);
     budget::apply(memory, &mut tuning);
@@ -352,6 +353,9 @@ fn tell(config: &Config, opened: &Opened, runtime: Runtime) {
         report.segments,
         opened.marks.promised
     );
+    if let Some(level) = config.hold_feature_level {
+        tracing::info!("hold-feature-level is set: the feature level will not rise above {level}");
+    }
     if let Some(cut) = report.cut {
         tracing::warn!(
             "the log was truncated after batch {}: {} slots above had not been acknowledged",

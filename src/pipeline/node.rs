@@ -52,6 +52,8 @@ pub struct Tuning {
     pub seed: u64,
     /// The newest feature level that this build supports; simulations also set others.
     pub newest: u16,
+    /// The node announces at most this level, so no leader raises the cluster above it.
+    pub hold: Option<u16>,
 }
 
 impl Default for Tuning {
@@ -70,6 +72,7 @@ impl Default for Tuning {
             digest_every: 1024,
             seed: 0,
             newest: NEWEST,
+            hold: None,
         }
     }
 }
@@ -117,7 +120,7 @@ impl Core {
     ) -> Result<(Core, Vec<edge::Lanes>, AdminEnd), OpenError> {
         let Opened { cluster, node, marks, log, report, .. } = opened;
         let (boot, incarnation, commit) = (marks.boot, marks.incarnation, marks.commit);
-        let newest = tuning.newest;
+        let newest = tuning.newest.min(tuning.hold.unwrap_or(u16::MAX));
         let standing = Standing { boot, promised: marks.promised, last: log.last(), newest };
         let base = marks.base;
         let slots = || log.slots().filter(|slot| slot.index > base.index);
@@ -199,7 +202,7 @@ impl Core {
         let order = Order::new(replica, tuning.order, lanes, fit);
         let lanes = ApplyLanes { order: (apply_to_order, apply_from_order), edges: apply_edges };
         let mut machine = Machine::new();
-        machine.set_newest(newest);
+        machine.set_newest(tuning.newest);
         machine.kv_mut().compact_by_itself(tuning.kv_compacts);
         machine.reap_every(tuning.reap_every);
         let mut apply = Apply::new(machine, node, boot, base, tuning.digest_every, lanes);

@@ -97,6 +97,7 @@ fn invalid_settings_are_refused_with_a_remedy() {
         ("disk = '99999999999G'", "file", "such as 500M"),
         ("connections = 0", "connections", "from 1"),
         ("patience-ms = 100", "patience-ms", "three heartbeats"),
+        ("hold-feature-level = 1", "hold-feature-level", "at least 2"),
         ("log = 'loud'", "log", "one of error"),
     ] {
         let refused = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();
