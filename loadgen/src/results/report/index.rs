@@ -1,5 +1,6 @@
 //! Makes `results/README.md` for all folders, and the figures and charts in the README.md above it, from raw files.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,6 +50,12 @@ fn name(folder: &Folder) -> String {
     folder.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
+/// Names the commit and the machine of a folder's tables.
+fn origin(folder: &Folder) -> String {
+    let commit = folder.versions["commit"].as_str().unwrap_or("not recorded");
+    format!("Commit {commit}, on {}.", tables::hardware(&folder.env))
+}
+
 fn overview(folders: &[Folder]) -> String {
     let mut text = "# Results\n\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
         `commands.sh`, and in `runs.tar.gz` each run's `result.json`, histogram logs (`*.hlog`), percentile spectra \
@@ -62,7 +69,8 @@ fn overview(folders: &[Folder]) -> String {
         let name = name(folder);
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
         let runs: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
-        let _ = writeln!(text, "`{}`, {}, {runs} runs.", folder.series.command, folder.series.date);
+        let (command, date) = (&folder.series.command, &folder.series.date);
+        let _ = writeln!(text, "`{command}`, {date}, {runs} runs.\n\n{}", origin(folder));
         if !folder.series.claims.is_empty() {
             let _ = writeln!(text, "\n{}", tables::claims(folder).trim_end());
         }
@@ -85,7 +93,7 @@ fn others(paths: &[PathBuf]) -> String {
 /// A summary table of the headline figures of all folders. If a figure was measured more than once, the newest counts.
 fn figures(folders: &[Folder]) -> String {
     let mut text = "| what | measured | wanted | raw files |\n|---|---|---|---|\n".to_string();
-    let mut rows = 0;
+    let mut origins: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (nth, folder) in folders.iter().enumerate() {
         for claim in folder.series.claims.iter().filter(|claim| claim.headline) {
             let outcome = tables::judge(folder, claim);
@@ -105,10 +113,18 @@ fn figures(folders: &[Folder]) -> String {
                 tables::wanted(claim),
                 n = name(folder)
             );
-            rows += 1;
+            origins.entry(origin(folder)).or_default().insert(name(folder));
         }
     }
-    if rows == 0 { "No figures are published yet.\n".into() } else { text }
+    for (origin, names) in &origins {
+        let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+        let _ = if origins.len() == 1 {
+            writeln!(text, "\n{origin}")
+        } else {
+            writeln!(text, "\n{names}: {origin}")
+        };
+    }
+    if origins.is_empty() { "No figures are published yet.\n".into() } else { text }
 }
 
 /// Whether the folder has measured this headline.

@@ -363,9 +363,11 @@ pub fn hardware(env: &Value) -> String {
     };
     let gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
     format!(
-        "{} cores of {}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
+        "{} cores of {}{}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
         word("/cpu/online"),
         word("/cpu/model"),
+        // A hypervisor may give several generations of a processor the same name.
+        word("/cpu/mhz").parse::<f64>().map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },
         word("/kernel"),
         word("/disk/file_system/type"),
