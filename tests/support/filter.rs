@@ -1,11 +1,11 @@
-//! Forbids io_uring, as container runtimes do by default.
+//! Forbids io_uring, as container runtimes do by default. Like an older runtime or kernel, it also refuses `epoll_pwait2`.
 
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-const CALLS: [libc::c_long; 3] =
-    [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
+const CALLS: [libc::c_long; 4] =
+    [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register, libc::SYS_epoll_pwait2];
 
 /// The command, and all that it starts, cannot use io_uring.
 pub fn forbid_io_uring(command: &mut Command) -> &mut Command {

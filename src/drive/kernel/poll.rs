@@ -2,7 +2,7 @@
 //! It costs a system call for each receive and each send.
 
 use std::io;
-use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::slice;
 use std::sync::Arc;
 
@@ -56,6 +56,8 @@ pub struct Poll {
     done: Vec<Done>,
     /// `done` has more than completions of short sends.
     has_news: bool,
+    /// `epoll_pwait2` works. Linux before 5.11 lacks it, and the filters of older container runtimes refuse it.
+    has_nanoseconds: bool,
     counters: Arc<LoopCounters>,
 }
 
@@ -87,6 +89,7 @@ impl Poll {
             workers,
             done: Vec::new(),
             has_news: false,
+            has_nanoseconds: true,
             counters: setup.counters.clone(),
         };
         Ok((Buffers::new(setup.buffers), Box::new(poll)))
@@ -220,8 +223,31 @@ impl Poll {
         let span =
             Timespec { tv_sec: (wait.0 / 1_000_000_000) as i64, tv_nsec: (wait.0 % 1_000_000_000) as _ };
         let span = (wait != Nanos::MAX).then_some(&span);
-        let looked = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), span);
+        let mut looked = Err(Errno::NOSYS);
+        if self.has_nanoseconds {
+            looked = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), span);
+        }
+        if matches!(looked, Err(Errno::NOSYS | Errno::PERM)) {
+            self.has_nanoseconds = false;
+            looked = self.look_in_milliseconds(wait);
+        }
         assert!(matches!(looked, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {looked:?}");
+    }
+
+    /// rustix offers only one of the two system calls in a build.
+    fn look_in_milliseconds(&mut self, wait: Nanos) -> Result<usize, Errno> {
+        const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
+        let millis = i32::try_from(wait.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
+        let room = self.events.spare_capacity_mut();
+        // SAFETY: an `Event` has the layout of the kernel's, and the kernel writes at most `room.len()` of them.
+        let count = unsafe {
+            libc::epoll_wait(self.epoll.as_raw_fd(), room.as_mut_ptr().cast(), room.len() as i32, millis)
+        };
+        let failure = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
+        let count = usize::try_from(count).map_err(failure)?;
+        // SAFETY: the kernel has initialised this many more.
+        unsafe { self.events.set_len(self.events.len() + count) };
+        Ok(count)
     }
 }
 
