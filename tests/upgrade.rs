@@ -7,6 +7,7 @@
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use support::crowd::{Crowd, audit};
 use support::within;
 
 const RESUMES: Duration = Duration::from_secs(120);
+const HELD: &str = "QUORATE_NEW with a held level";
 
 fn build(name: &str) -> PathBuf {
     std::env::var_os(name).unwrap_or_else(|| panic!("{name} names a binary; run scripts/upgrade")).into()
@@ -23,7 +25,7 @@ fn build(name: &str) -> PathBuf {
 
 /// Kills these nodes in turn, and restarts each with another build.
 fn roll(cluster: &mut Cluster, crowd: &Crowd, name: &str, ids: std::ops::RangeInclusive<u64>) {
-    let program = build(name);
+    let program = if name == HELD { held(cluster) } else { build(name) };
     for id in ids {
         cluster.doing(format!("starting node {id} as {name}"));
         crowd.time_to_ack(RESUMES);
@@ -37,14 +39,13 @@ fn roll(cluster: &mut Cluster, crowd: &Crowd, name: &str, ids: std::ops::RangeIn
     println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), crowd.acks());
 }
 
-/// Sets or removes `hold-feature-level` in the configuration of all nodes. They read it at their next start.
-fn hold(cluster: &Cluster, is_held: bool) {
-    let line = format!("hold-feature-level = {}\n", FEATURE - 1);
-    for id in 1..=3 {
-        let path = cluster.dir.join(format!("node-{id}.toml"));
-        let others = std::fs::read_to_string(&path).unwrap().replace(&line, "");
-        std::fs::write(path, if is_held { line.clone() + &others } else { others }).unwrap();
-    }
+/// This release with `--hold-feature-level`. The older `quorate dev` would refuse that key in the configuration.
+fn held(cluster: &Cluster) -> PathBuf {
+    let (script, new) = (cluster.dir.join("held"), build("QUORATE_NEW"));
+    let text = format!("#!/bin/sh\nexec {new:?} \"$@\" --hold-feature-level {}\n", FEATURE - 1);
+    std::fs::write(&script, text).unwrap();
+    std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+    script
 }
 
 fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
@@ -79,9 +80,7 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=2);
     roll(&mut cluster, &crowd, "QUORATE_OLD", 1..=2);
     // With a held level, all of them can.
-    hold(&cluster, true);
-    roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=3);
-    hold(&cluster, false);
+    roll(&mut cluster, &crowd, HELD, 1..=3);
     roll(&mut cluster, &crowd, "QUORATE_OLD", 1..=3);
     roll(&mut cluster, &crowd, "QUORATE_NEW", 1..=3);
     is_raised(&mut cluster, &crowd, FEATURE, "QUORATE_NEW", "QUORATE_OLD");
