@@ -9,9 +9,13 @@ from world import DOCS, Browser
 
 PAGES = ["index", "latency", "connections", "state", "failover"]
 
-# Returns the texts of charts that are too small, leave their chart, or overlap another text.
+# The charts ask for Arial. A Linux without it, and without a substitute, takes DejaVu Sans, which is much wider.
+FONTS = ["Liberation Sans", "DejaVu Sans"]
+
+# Returns the texts of charts that are too small in the given font, leave their chart, or overlap another text.
 UNREADABLE = """
-const wrong = [];
+const wrong = [], font = document.head.appendChild(document.createElement("style"));
+font.textContent = `svg text { font-family: "${arguments[0]}" !important }`;
 for (const chart of document.querySelectorAll("svg")) {
   const frame = chart.getBoundingClientRect(), scale = frame.width / chart.viewBox.baseVal.width;
   const texts = [...chart.querySelectorAll("text")].map(text => [text, text.getBoundingClientRect()]);
@@ -24,6 +28,7 @@ for (const chart of document.querySelectorAll("svg")) {
     if (texts.slice(0, nth).some(overlaps)) say("overlaps another text");
   });
 }
+font.remove();
 return wrong;
 """
 
@@ -35,7 +40,7 @@ return [of("body", "backgroundColor"), of(".card", "fill"), of("svg text", "fill
 
 
 def inspect(driver, scheme):
-    wrong = driver.execute_script(UNREADABLE)
+    wrong = [f"{fault} in {font}" for font in FONTS for fault in driver.execute_script(UNREADABLE, font)]
     page, chart, text = (value < 128 for value in driver.execute_script(BRIGHTNESS))
     if not (page == chart == (scheme == "dark") != text):
         wrong.append(f"the colours are not those of the {scheme} mode")
@@ -43,6 +48,9 @@ def inspect(driver, scheme):
 
 
 def main(loadgen, shots=None):
+    for font in FONTS:
+        if not subprocess.check_output(["fc-list", font]):
+            raise SystemExit(f"the font {font} is missing; install the packages fonts-liberation and fonts-dejavu-core")
     with tempfile.TemporaryDirectory() as site:
         subprocess.run([loadgen, "report", "--site", site, DOCS.parent / "results"], check=True, stdout=subprocess.DEVNULL)
         browser = Browser(shots)

@@ -11,9 +11,9 @@ use crate::results::report::tables;
 /// About the width of a phone, so that texts keep their size there. Wider screens show several charts in a row.
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 260.0;
-/// Letters in a line of the title and of the notes.
-const TITLE_LETTERS: usize = 45;
-const NOTE_LETTERS: usize = 64;
+/// Letters in a line of the title and of the notes. They also fit in DejaVu Sans, the wide default font of Linux.
+const TITLE_LETTERS: usize = 40;
+const NOTE_LETTERS: usize = 56;
 
 /// The style of a chart, in a page or alone.
 pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--rule:#dde2e2}\
