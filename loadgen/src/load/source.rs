@@ -60,6 +60,12 @@ impl Stamps {
         self.0 += 1;
         self.0
     }
+
+    /// The next attempt at a preloading operation. A write gets a new value, because the failed attempt may have taken
+    /// effect, and the check of a history requires that no value is written twice.
+    pub fn again(op: Op) -> Op {
+        if op.kind == Kind::Write { Op { stamp: op.stamp + (1 << 32), ..op } } else { op }
+    }
 }
 
 impl Mix {
@@ -218,6 +224,19 @@ mod tests {
 
     fn pace(rate: f64, until: u64) -> Vec<Pace> {
         vec![Pace { gap: 1e9 / rate, until }]
+    }
+
+    #[test]
+    fn a_repeated_write_has_a_value_of_its_own() {
+        let (mut stamps, mut seen) = (Stamps::new(0), std::collections::HashSet::new());
+        for key in 0..100 {
+            let mut op = Op { kind: Kind::Write, key, stamp: stamps.next() };
+            for _ in 0..10 {
+                assert!(seen.insert(op.stamp), "key {key} repeats a value");
+                op = Stamps::again(op);
+            }
+        }
+        assert_eq!(Stamps::again(Op { kind: Kind::Create, key: 1, stamp: 0 }).stamp, 0);
     }
 
     #[test]

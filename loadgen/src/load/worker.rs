@@ -150,7 +150,7 @@ impl<D: Driver> Worker<'_, D> {
                     code_name(target, code)
                 )));
             }
-            list = failures.iter().map(|failure| failure.op).collect();
+            list = failures.iter().map(|failure| Stamps::again(failure.op)).collect();
         }
         let why = self.engine().trouble().unwrap_or("no answer".into());
         Err(Trouble::Prepare(format!("keys could not be made in {PREPARE_TRIES} attempts; last: {why}")))
