@@ -1,11 +1,16 @@
 //! Walks the history of a picture in order, for hashes and exports. The walk yields each key's version at the compaction
 //! revision, and then every later change.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::ops::Bound;
 
-use super::ops::{Bounds, Record};
+use super::ops::Record;
 use super::picture::Picture;
-use super::store::{Change, KEYS, Revision, Store};
+use super::store::{Change, KEYS, NOW, Revision, Store, Version, opened};
+
+/// A change costs one visit, and one more for each so many bytes of its value.
+const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug)]
@@ -16,20 +21,43 @@ pub struct Past<'a> {
     pub record: Record<'a>,
     /// The version that it replaced, unless that is compacted.
     pub replaced: Option<Record<'a>>,
+    /// The revision that replaced this version. Only a walk sets it.
+    until: Option<u64>,
 }
 
 impl<'a> Past<'a> {
     /// A record without a version stands for a deletion.
     pub fn of(revision: Revision, record: Record<'a>) -> Past<'a> {
-        Past { revision, is_deletion: record.is_deletion(), record, replaced: None }
+        Past { revision, is_deletion: record.is_deletion(), record, replaced: None, until: None }
     }
+
+    /// Whether this change of a walk produced the version that its key has at `revision`.
+    pub fn is_newest(&self, revision: u64) -> bool {
+        !self.is_deletion && self.revision.0 <= revision && self.until.is_none_or(|until| until > revision)
+    }
+}
+
+/// Where a key's version at the compaction revision is stored. A picture has no shortcuts through the versions of a key, so a
+/// search for it would take one step for each later change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    /// The key has not changed since. It is at this position of `Walk::keys`.
+    Table { at: usize, length: u16 },
+    /// The change with this number replaced it.
+    Trail(u64),
 }
 
 /// The position of a walk. The first pass builds an index, which later passes reuse.
 #[derive(Debug, Default)]
 pub struct Walk {
     /// The versions at the compaction revision, in revision order.
-    older: Vec<(Revision, Box<[u8]>)>,
+    older: Vec<(Revision, Place)>,
+    /// Those that the first pass has not reached yet. A heap spreads the sorting over many slices. The number of the change
+    /// that wrote a version breaks ties.
+    unsorted: BinaryHeap<Reverse<(Revision, u64, Place)>>,
+    keys: Vec<u8>,
+    /// The walk yields only later changes.
+    skips_older: bool,
     /// For each change after the compaction, the distance to the next change of its key, or 0 if there is none.
     next: Vec<u32>,
     /// The number of the first change after the compaction.
@@ -41,9 +69,9 @@ pub struct Walk {
 enum Stage {
     #[default]
     Begin,
-    /// Fills `older`, starting at this key.
+    /// Finds the keys that have not changed since the compaction, starting at this key.
     Gather(Vec<u8>),
-    /// Fills `next`, starting at this change.
+    /// Fills `next` and finds the other keys, starting at this change.
     Link(u64),
     Older(usize),
     /// The next change, and the first one of its revision.
@@ -55,29 +83,31 @@ impl Walk {
     pub fn rewind(&mut self) {
         self.stage = Stage::Older(0);
     }
+
+    fn found(&mut self, version: Version<'_>, change: u64, place: Place) {
+        self.unsorted.push(Reverse(((version.modified(), version.sub()), change, place)));
+    }
+
+    /// Moves the oldest version from the heap to `older`.
+    fn sort_one(&mut self) {
+        let Some(Reverse((revision, _, place))) = self.unsorted.pop() else { return };
+        // Feature level 1 stored no sub-revisions, but no two changes in etcd's file may have the same position.
+        let least = self.older.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
+        self.older.push((revision.max(least), place));
+    }
 }
 
 impl Picture {
     /// A walk over the changes after `revision`. It may begin below the compaction revision, as far as a move keeps the history.
     pub fn walk_after(&self, revision: u64) -> Walk {
         let first = self.store.first_of(revision + 1);
-        Walk { first, stage: Stage::Link(first), ..Walk::default() }
+        Walk { first, skips_older: true, stage: Stage::Link(first), ..Walk::default() }
     }
 
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
     pub fn walk(&self, walk: &mut Walk, visits: &mut usize, each: impl FnMut(&Past<'_>)) -> bool {
         *visits = self.visits(*visits);
         self.slice(|store| store.walk(walk, visits, each))
-    }
-
-    /// Whether this change produced the version that its key has at `revision`.
-    pub fn is_newest(&self, past: &Past<'_>, revision: u64) -> bool {
-        let key = past.record.key;
-        let is_it = |store: &Store| {
-            store.at(key, revision).is_some_and(|now| (now.modified(), now.sub()) == past.revision)
-        };
-        !past.is_deletion
-            && if self.store.tables[KEYS].is_away(key) { self.slice(is_it) } else { is_it(&self.store) }
     }
 
     /// Every lease with its granted TTL in seconds.
@@ -98,24 +128,32 @@ impl Store {
                     walk.stage = Stage::Gather(Vec::new());
                 }
                 Stage::Gather(from) => {
-                    let bounds = Bounds { revision: self.compacted, ..Bounds::default() };
-                    let next = self.scan((&from, &[0]), bounds.revision, visits, |key, version| {
-                        walk.older.push(((version.modified(), version.sub()), key.into()));
-                        true
-                    });
-                    walk.stage = match next {
-                        Some(next) => Stage::Gather(next),
-                        None => {
-                            walk.older.sort_unstable();
-                            Stage::Link(walk.first)
+                    walk.stage = Stage::Link(walk.first);
+                    let mut key = Vec::new();
+                    for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(&from)) {
+                        stored_key.copy_to(&mut key);
+                        if *visits == 0 {
+                            walk.stage = Stage::Gather(key);
+                            break;
                         }
-                    };
+                        *visits -= 1;
+                        let (change, version) = opened(record);
+                        if version.lives() && version.modified() <= self.compacted {
+                            let place = Place::Table { at: walk.keys.len(), length: key.len() as u16 };
+                            walk.found(version, change, place);
+                            walk.keys.extend_from_slice(&key);
+                        }
+                    }
                 }
                 Stage::Link(mut at) => {
                     for entry in self.trail.from(at).take(*visits) {
                         walk.next.push(0);
                         if let Some(older) = entry.follows.and_then(|older| older.checked_sub(walk.first)) {
                             walk.next[older as usize] = (entry.number - walk.first - older) as u32;
+                        } else if let Some((version, change)) = Change::of(entry).before().zip(entry.follows)
+                            && !walk.skips_older
+                        {
+                            walk.found(version, change, Place::Trail(entry.number));
                         }
                         at = entry.number + 1;
                         *visits -= 1;
@@ -123,14 +161,28 @@ impl Store {
                     walk.stage = if at >= self.trail.end() { Stage::Older(0) } else { Stage::Link(at) };
                 }
                 Stage::Older(at) => {
-                    let Some((revision, key)) = walk.older.get(at) else {
+                    walk.sort_one();
+                    let Some(&(revision, place)) = walk.older.get(at) else {
+                        walk.unsorted.shrink_to_fit();
                         walk.stage = Stage::Later(walk.first, walk.first);
                         continue;
                     };
                     walk.stage = Stage::Older(at + 1);
                     *visits -= 1;
-                    if let Some(version) = self.at(key, self.compacted) {
-                        each(&Past::of(*revision, version.record(key)));
+                    let found = match place {
+                        Place::Table { at, length } => {
+                            let key = &walk.keys[at..at + usize::from(length)];
+                            self.at(key, NOW).map(|version| (version.record(key), None))
+                        }
+                        Place::Trail(number) => self
+                            .trail
+                            .entry(number)
+                            .map(Change::of)
+                            .and_then(|next| Some((next.before()?.record(next.key), Some(next.revision)))),
+                    };
+                    if let Some((record, until)) = found {
+                        *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
+                        each(&Past { until, ..Past::of(revision, record) });
                     }
                 }
                 Stage::Later(at, first) => {
@@ -149,17 +201,19 @@ impl Store {
                     let replaced = change.before().map(|before| before.record(key));
                     if change.deletion {
                         let record = Record { modified: revision.0, ..Record::of(key) };
-                        each(&Past { revision, is_deletion: true, record, replaced });
+                        each(&Past { revision, is_deletion: true, record, replaced, until: None });
                         continue;
                     }
-                    let made = match walk.next[(at - walk.first) as usize] {
-                        0 => self.tables[KEYS].get(key).map(|record| self.version_of(record)),
+                    let (made, until) = match walk.next[(at - walk.first) as usize] {
+                        0 => (self.tables[KEYS].get(key).map(|record| self.version_of(record)), None),
                         far => {
-                            self.trail.entry(at + u64::from(far)).and_then(|next| Change::of(next).before())
+                            let next = self.trail.entry(at + u64::from(far)).map(Change::of);
+                            (next.and_then(|next| next.before()), next.map(|next| next.revision))
                         }
                     };
-                    if let Some(version) = made {
-                        each(&Past { revision, is_deletion: false, record: version.record(key), replaced });
+                    if let Some(record) = made.map(|version| version.record(key)) {
+                        *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
+                        each(&Past { revision, is_deletion: false, record, replaced, until });
                     }
                 }
             }

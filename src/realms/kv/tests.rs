@@ -3,6 +3,7 @@ mod large;
 mod maintenance;
 mod moves;
 mod rights;
+mod walks;
 
 use std::rc::Rc;
 
@@ -214,6 +215,7 @@ fn assert_same_but_order(out: &Out, model: &Model, find: &Range) {
 }
 
 fn check_history(kv: &Kv, model: &Model) {
+    walks::check_walk(kv, model);
     let first = model.compacted.max(1);
     for from in [first, model.revision.max(first), (first + model.revision) / 2] {
         let bytes = history(kv, from);

@@ -41,6 +41,7 @@ impl Table {
         }
     }
 
+    #[cfg(test)]
     pub fn is_away(&self, key: &[u8]) -> bool {
         self.node_from(key).0[0].here().is_none()
     }

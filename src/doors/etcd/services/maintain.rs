@@ -14,7 +14,7 @@ use crate::state::call::Phase;
 use crate::state::history_scan::{Export, HistoryPass, HistoryScan, compacted};
 use crate::state::session::Session;
 
-/// The maximum number of changes that one turn visits.
+/// The maximum number of changes that one turn visits. A large value counts as several.
 const CHANGES_PER_TURN: usize = 1_000;
 /// The size of a snapshot message. The checksum follows in a message of its own.
 const PIECE: usize = 32 << 10;
@@ -41,7 +41,7 @@ fn change_of<'a>(past: &Past<'a>) -> Change<'a> {
 
 /// Adds one slice of the history to a hash at `revision`. Returns true when the hash is complete.
 pub fn hash_slice(picture: &Picture, walk: &mut Walk, hash: &mut HashKv, revision: u64) -> bool {
-    let add = |past: &Past<'_>| hash.add(&change_of(past), || picture.is_newest(past, revision));
+    let add = |past: &Past<'_>| hash.add(&change_of(past), || past.is_newest(revision));
     picture.walk(walk, &mut picture.visits(CHANGES_PER_TURN), add)
 }
 

@@ -166,9 +166,7 @@ fn a_picture_is_read_in_short_slices_and_keeps_no_leaf() {
         assert!(seen - before < VISITS as u64 / 10);
     }
     let mut walk = crate::kv::Walk::default();
-    while !picture
-        .walk(&mut walk, &mut { VISITS }, |past| seen += u64::from(picture.is_newest(past, u64::MAX)))
-    {}
+    while !picture.walk(&mut walk, &mut { VISITS }, |past| seen += u64::from(past.is_newest(u64::MAX))) {}
     assert_eq!((seen, picture.store.tables[KEYS].loans()), (2 * KEYS_COUNT, 0));
 }
 
