@@ -6,6 +6,7 @@ import json
 import os
 import random
 import select
+import shutil
 import signal
 import socket
 import struct
@@ -152,7 +153,7 @@ class Cluster:
         self.target = {"etcd": "etcd", "zookeeper": "zk"}.get(system, "native")
         self.data, self.log = scratch / "data", (scratch / "servers.log").open("ab")
         self.file = self.data / "cluster.json"
-        self.nodes, self.dev, self.settings = [], None, {}
+        self.nodes, self.dev, self.locker, self.settings = [], None, None, {}
 
     def start(self):
         self.start_quorate() if self.is_quorate else self.start_peer()
@@ -178,10 +179,26 @@ class Cluster:
         if self.system == "zookeeper":
             self.settings = {"PEER_ZOO_HEAP": f"{max(2, 1 + 3 * self.keys // 1_000_000)}g"}
         else:
+            if not shutil.which("vmtouch"):
+                raise Failure("etcd's cells need vmtouch; install the package vmtouch")
             self.settings = {"PEER_ETCD_QUOTA": str(32 << 30)}
         for words in (["install", self.system], ["start", self.system, "--data", self.data]):
             if subprocess.run(["scripts/peers", *words], env=os.environ | self.settings).returncode:
                 raise Failure(f"scripts/peers {words[0]} has failed")
+
+    def lock_file_of_etcd(self):
+        """Keeps etcd's file in the page cache. Some virtual machines evict idle pages although memory is free."""
+        file = self.nodes[0].folder / "member/snap/db"
+        subprocess.run(["vmtouch", "-q", "-m", "64G", "-t", file], check=False)
+        self.locker = subprocess.Popen(["vmtouch", "-q", "-m", "64G", "-l", file])
+        time.sleep(3)
+        if self.locker.poll() is not None:
+            raise Failure("cannot lock etcd's file in memory; raise ulimit -l")
+
+    def unlock(self):
+        if self.locker:
+            self.locker.kill()
+            self.locker.wait()
 
     def listing(self):
         """Writes a cluster.json with the present pids, and returns its path."""
@@ -200,6 +217,7 @@ class Cluster:
 
     def restart(self, node):
         """Starts a node that has ended. Returns the seconds until it has answered a read and a write."""
+        self.unlock()
         node.drop_cache()
         probe, door = (probe_zk, "zk") if self.system == "zookeeper" else (probe_etcd, "etcd")
         began = time.monotonic()
@@ -217,6 +235,7 @@ class Cluster:
         return "\n".join(line for log in logs for line in log.read_text(errors="replace").splitlines()[-5:])
 
     def close(self):
+        self.unlock()
         for node in self.nodes:
             node.end(signal.SIGKILL)
         if self.dev:
