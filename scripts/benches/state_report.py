@@ -15,8 +15,8 @@ DASHES = ["7 4", "2 4", "10 3 2 3"]
 WIDTH, PANEL_WIDTH, PANEL_TOP, PANEL_HEIGHT = 880, 340, 40, 250
 
 ABOUT = """\
-The servers and the client share one machine (`env.json`). Each row is one run. `scripts/bench state --report-only` makes this
-page from the `*.cell.json` files.
+The servers and the client share one machine: {machine} (`env.json`). Each row is one run.
+`scripts/bench state --report-only` makes this page from the `*.cell.json` files.
 
 - **State.** All keys exist before the first measurement. A value has 1,000 B: a counter and random letters, which are the same in
   every value. No system here compresses them. Each load overwrites keys that it chooses uniformly.
@@ -103,12 +103,12 @@ def figures(cell):
     ]
 
 
-def readme(cells):
+def readme(cells, cpu):
     text = "# What the size of the state costs\n\n"
     text += "![Throughput and longest pause over the size of the state](chart.svg)\n\n"
     if doubtful := [f"{name(c)}, {c['size_gb']:g} GB" for c in cells if marks(c.get("full", {}))]:
         text += f"These points of the chart have a mark in the tables: {'; '.join(doubtful)}.\n\n"
-    text += ABOUT
+    text += ABOUT.format(machine=f"{cpu['online']} cores of {cpu['model']} at {float(cpu['mhz']):.0f} MHz")
     head = ["system", "full load, writes/s", "longest pause, ms", "fixed rate, writes/s", "its p99.9, ms"]
     head += ["ready after a kill, s", "stop, s", "ready after a stop, s", "memory, GB", "disk, GB"]
     for size, keys in sorted({(cell["size_gb"], cell["keys"]) for cell in cells}):
@@ -215,5 +215,5 @@ def write(out):
     if not cells:
         raise SystemExit(f"state: {out} has no cells; check --out")
     cells.sort(key=lambda cell: (list(NAMES).index(cell["system"]), cell["label"], cell["size_gb"]))
-    (out / "README.md").write_text(readme(cells))
+    (out / "README.md").write_text(readme(cells, json.loads((out / "env.json").read_text())["cpu"]))
     (out / "chart.svg").write_text(chart(cells))
