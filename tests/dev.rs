@@ -108,6 +108,22 @@ fn one_node_needs_no_peers() {
     assert!(nodes[0].get("peer").is_none());
 }
 
+/// `--disk` is the space for all nodes together, so the advice must name their sum.
+#[test]
+fn the_advice_for_a_small_disk_works() {
+    let (scratch, offset) = (scratch(), free_offset().to_string());
+    let dir = &scratch.path().join("dev");
+    let flags = |disk| ["--nodes", "3", "--port-offset", offset.as_str(), "--disk", disk];
+    let refused = Command::new(QUORATE).args(["dev", "--data"]).arg(dir).args(flags("8M")).output().unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    let advice = said.split_whitespace().skip_while(|word| *word != "--disk").nth(1).expect("a size");
+    let mut dev = start(dir, &flags(advice));
+    until("a ready cluster", || {
+        assert!(dev.0.try_wait().unwrap().is_none(), "the advice does not work: {said}");
+        cluster(dir)
+    });
+}
+
 /// A node that already has the ports answers as ready, but it is not the node that was started.
 #[test]
 fn a_foreign_node_on_the_same_ports_is_detected() {

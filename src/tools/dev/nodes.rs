@@ -124,6 +124,18 @@ impl Cluster {
         Ok(spec)
     }
 
+    /// A node names the space that it needs alone, but `--disk` is the space for all nodes.
+    fn explain(&self, error: drive::StartError) -> String {
+        match (error, self.nodes.len() as u64) {
+            (drive::StartError::TooSmall { have, needs, .. }, count @ 2..) => format!(
+                "each of the {count} nodes gets {have} MiB, but an empty node needs {needs}: pass --disk {}M or more, \
+                 on a file system with that much free space",
+                needs * count
+            ),
+            (error, _) => error.to_string(),
+        }
+    }
+
     /// Founds a new cluster: writes configurations and empty logs. The first node's configuration is written last: without it the
     /// directory has no cluster, and an interrupted start is repeated.
     fn found(&self, dir: &Path) -> Result<(), String> {
@@ -162,7 +174,7 @@ impl Cluster {
             let keys = config::Args::from_toml(&text).map_err(|e| e.to_string())?;
             let keys = config::Args { disk: Some(config::Size(node.disk)), ..keys };
             let spec = keys.check(1).map_err(|e| e.to_string())?;
-            drive::format(&spec, false).map_err(|e| e.to_string())?;
+            drive::format(&spec, false).map_err(|e| self.explain(e))?;
             std::fs::write(&node.config, text).map_err(|e| at(&node.config, e))?;
         }
         Ok(())
