@@ -20,10 +20,13 @@ use super::v2::{self, V2};
 use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, reply};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
-pub const FEATURE: u16 = 3;
+pub const FEATURE: u16 = 4;
 
 /// From this level on, nodes write checkpoints instead of snapshots, and send them to each other.
 pub const CHECKPOINT_LEVEL: u16 = 3;
+
+/// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.
+pub const LIMITS_LEVEL: u16 = 4;
 
 /// The newest level that this build advertises.
 pub const NEWEST: u16 = if cfg!(feature = "next") { FEATURE_OF_TESTS } else { FEATURE };

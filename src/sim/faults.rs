@@ -181,6 +181,8 @@ impl Swarm {
     fn draw_checkpoints(mut self, rng: &mut Rng) -> Swarm {
         if rng.chance(if self.upgrades { 0.5 } else { 0.1 }) {
             self.level = CHECKPOINT_LEVEL - 1;
+        } else if self.upgrades && rng.clone().next_u64().is_multiple_of(2) {
+            self.level = FEATURE - 1;
         }
         if rng.chance(0.75) {
             let (leaves, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
