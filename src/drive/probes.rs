@@ -135,7 +135,8 @@ fn connect(place: &Place, reach: &Reach, left: Duration) -> Result<Line, (String
     for to in all {
         if !reach.allows(to.ip()) {
             last.0 = format!(
-                "dial {kind} {to}: a check that another host has registered may not connect to this address"
+                "dial {kind} {to}: a check that another host has registered may not connect to this address; register it on \
+                 the server's host, with agent:write if ACLs are on"
             );
             continue;
         }

@@ -73,6 +73,8 @@ pub fn serve_with(
     let mut media = Files::new(dir.clone());
     let opened = open(&config, &params, &mut media)?;
     keep_out::make(&config.data); // Directories of older releases lack these files.
+    let token = admin::token::Token::create(&config.data, config.admin);
+    config.doors.consul.secrets.admin.set(&token.secret);
     tell(&config, &opened, runtime);
 
     let mut tuning = Tuning { seed: random(), order: OrderLimits::of(&params), ..Tuning::default() };

@@ -9,7 +9,7 @@ use quorate_realms::catalog::topics::{Notice, Topic};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
-use crate::definitions::Definition;
+use crate::definitions::{Definition, Registrant};
 use crate::json::{put_list, put_text};
 use crate::lists::Source;
 use crate::ops::{Ops, Plan, WriteResult, respond_true};
@@ -204,7 +204,7 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
     if shapes::get(&object, "SkipNodeUpdate") == true {
         return Ok(Plan::NeedsState);
     }
-    put_registration(object, context.datacenter(), context.is_here(request), ops)?;
+    put_registration(object, context.datacenter(), context.registrant(request), ops)?;
     Ok(Plan::Commit(respond_true))
 }
 
@@ -219,7 +219,7 @@ pub fn register_without_node(
     if shapes::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
         put_node_of(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
     }
-    put_registration(object, context.datacenter(), context.is_here(request), ops)?;
+    put_registration(object, context.datacenter(), context.registrant(request), ops)?;
     Ok(Plan::Commit(respond_true))
 }
 
@@ -244,11 +244,11 @@ fn put_node_of(
     Ok(())
 }
 
-/// Appends the operations that register a node, its service and its checks. `is_here` is true for clients on this server's host.
+/// Appends the operations that register a node, its service and its checks.
 pub fn put_registration(
     mut object: Map<String, Value>,
     datacenter: &str,
-    is_here: bool,
+    by: Registrant,
     ops: &mut Ops,
 ) -> Result<(), Refused> {
     let name = shapes::text(&object, "Node").map_err(decode_error)?.to_owned();
@@ -277,7 +277,7 @@ pub fn put_registration(
     let many = shapes::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
     for check in std::iter::once(shapes::get(&object, "Check")).chain(many) {
         if let Value::Object(check) = check {
-            let parts = CheckParts::read(check, is_here)?;
+            let parts = CheckParts::read(check, by)?;
             ops.push(&Op::Check(Verb::Set, &name, parts.record(check)?));
         }
     }
@@ -291,9 +291,8 @@ pub struct CheckParts {
 }
 
 impl CheckParts {
-    /// `is_here` is true for clients on this server's host.
-    pub fn read(object: &Map<String, Value>, is_here: bool) -> Result<CheckParts, Refused> {
-        let definition = Definition::of_catalog(object).with_origin(is_here);
+    pub fn read(object: &Map<String, Value>, by: Registrant) -> Result<CheckParts, Refused> {
+        let definition = Definition::of_catalog(object).registered_by(by);
         let mut object = object.clone();
         if shapes::text(&object, "Type").is_ok_and(str::is_empty) {
             object.insert("Type".into(), definition.kind.into());

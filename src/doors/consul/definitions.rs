@@ -3,6 +3,7 @@
 use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
+use crate::host::Host;
 use crate::shapes::{self, nanos, shown};
 
 /// The maximum stored size of a check's output, in bytes.
@@ -43,6 +44,21 @@ fn is_set(value: &Value) -> bool {
         Value::String(text) => !text.is_empty(),
         Value::Array(all) => !all.is_empty(),
         _ => false,
+    }
+}
+
+/// The client that registers a check.
+#[derive(Clone, Copy, Default)]
+pub struct Registrant {
+    /// Its checks may probe the server's loopback.
+    pub is_local: bool,
+}
+
+impl Registrant {
+    /// The same client, for a check of this host.
+    pub fn on(mut self, host: &Host) -> Registrant {
+        self.is_local &= host.is_here;
+        self
     }
 }
 
@@ -97,9 +113,9 @@ impl Definition {
         !self.probe.is_empty() && self.kind != "alias"
     }
 
-    /// Marks a check that was registered from the server's own host. Only such checks may probe the server's loopback.
-    pub fn with_origin(mut self, is_here: bool) -> Definition {
-        if is_here && !self.probe.is_empty() {
+    /// Records the registrant in the probe's settings.
+    pub fn registered_by(mut self, by: Registrant) -> Definition {
+        if by.is_local && !self.probe.is_empty() {
             self.probe.push_str(r#","Local":true"#);
         }
         self

@@ -10,14 +10,17 @@ use quorate_door::Standing;
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
+use quorate_realms::catalog::rules::{Access, On};
 use quorate_realms::catalog::{HOST, SERVERS, State, uuid};
 use serde_json::{Map, Value};
 
-use crate::config::VERSION;
+use crate::config::{Guard, VERSION};
 use crate::context::Context;
+use crate::definitions::Registrant;
 use crate::ops::Ops;
 use crate::refusal::Refused;
 use crate::request::{Request, Via};
+use crate::secrets;
 
 /// A server's coordinate until a client updates it.
 pub const ORIGIN: &str =
@@ -58,9 +61,25 @@ impl Host {
 }
 
 impl Context<'_> {
-    /// Whether the client runs on this server's host, and has called it directly.
-    pub fn is_here(&self, request: &Request) -> bool {
-        request.via == Via::Direct && self.is_own(request.from())
+    /// Whether the caller has a credential that lets it control this server: the admin token, or an ACL token with `agent:write`.
+    pub fn is_operator(&self, request: &Request) -> bool {
+        let is_admin =
+            |token: &str| !token.is_empty() && secrets::matches(&self.config.secrets.admin.get(), token);
+        is_admin(&request.admin_token)
+            || match self.config.guard {
+                Guard::Off => is_admin(&request.token),
+                _ => {
+                    request.via != Via::Check
+                        && self.rights.allows(On::Agent, Access::ToWrite, self.own_name().as_bytes())
+                }
+            }
+    }
+
+    /// Describes the caller for the checks that it registers.
+    pub fn registrant(&self, request: &Request) -> Registrant {
+        // The address only says which host the caller means by `localhost`. Without ACLs, all callers have all ACL permissions.
+        let is_here = request.via == Via::Direct && self.is_own(request.from());
+        Registrant { is_local: is_here && (self.config.guard == Guard::Off || self.is_operator(request)) }
     }
 
     fn is_own(&self, from: IpAddr) -> bool {

@@ -39,6 +39,10 @@ pub struct Caller(IpAddr);
 
 /// The header in which a client agent names its node.
 pub const AGENT: &str = "X-Quorate-Agent";
+/// Marks the request of an HTTP check. The client that registered the check chose its content, so its source address means nothing.
+pub const CHECK: &str = "X-Quorate-Check";
+/// Carries the server's admin token beside an ACL token.
+pub const ADMIN_TOKEN: &str = "X-Quorate-Admin-Token";
 
 /// How a request has reached this server. Clients can forge this, so it must never widen their permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub enum Via {
     Agent(String),
     /// Through a server of another datacenter.
     Datacenter,
+    /// From a health check.
+    Check,
 }
 
 #[derive(Clone, Debug)]
@@ -68,6 +74,8 @@ pub struct Request {
     pub is_old: bool,
     /// The secret of the caller's token. Empty for anonymous callers.
     pub token: String,
+    /// The value of the header `ADMIN_TOKEN`.
+    pub admin_token: String,
     /// The local state was not sufficient, so the request is being retried with a linearizable read.
     pub is_retry: bool,
     pub(super) host: Caller,
@@ -204,6 +212,7 @@ impl Request {
             needs_state: false,
             via: match http.headers.first(AGENT) {
                 _ if !http.headers.first(FORWARDED).is_empty() => Via::Datacenter,
+                b"" if !http.headers.first(CHECK).is_empty() => Via::Check,
                 b"" => Via::Direct,
                 node => Via::Agent(String::from_utf8_lossy(node).into()),
             },
@@ -215,6 +224,7 @@ impl Request {
             accepts_gzip,
             is_old: http.is_old,
             token: String::new(),
+            admin_token: String::from_utf8_lossy(http.headers.first(ADMIN_TOKEN)).into(),
             is_retry: false,
             host: Caller(from),
             since: now,

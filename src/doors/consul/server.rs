@@ -41,7 +41,7 @@ keys! {
         /// `each`: every client host is a catalog node. `one`: all hosts except the servers share one node, for clients behind a
         /// load balancer [default: each]
         pub consul_hosts: Hosts,
-        /// Allow script checks that are registered from the server's own host [default: false]
+        /// Allow script checks that an operator registers from the server's own host [default: false]
         pub consul_script_checks: bool,
         /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8 [default: any but the server's
         /// own loopback and link-local addresses]

@@ -168,7 +168,7 @@ fn read_service(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Parse
 fn read_check(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
     let node = shapes::text(&check, "Node").map_err(decode_error)?;
-    let parts = CheckParts::read(&check, false)?;
+    let parts = CheckParts::read(&check, Default::default())?;
     let mut record = parts.record(&check)?;
     record.modify = modify;
     ops.push(&Op::Check(verb, node, record));

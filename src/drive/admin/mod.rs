@@ -24,6 +24,7 @@ mod peer_requests;
 mod questions;
 mod server;
 mod stream;
+pub mod token;
 mod traces;
 
 use std::cell::RefCell;

@@ -64,8 +64,8 @@ pub fn run(args: &[String]) -> Result<(), String> {
         tracing::warn!("{warning}");
     }
     settle(&mut plan)?;
-    let (registrar, token) =
-        (register::begin(plan.at, plan.definitions), plan.config.doors.consul.secrets.default.clone());
+    let secrets = plan.config.doors.consul.secrets.clone();
+    let (registrar, token) = (register::begin(plan.at, secrets.admin, plan.definitions), secrets.default);
     let reload = move || {
         let (settings, warnings) = reread()?;
         let plan = self::plan(settings, warnings)?;

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use quorate_doors::consul::local::ADMIN_TOKEN;
+use quorate_doors::consul::secrets::SharedToken;
 use quorate_wire::response::read_to_close;
 use serde_json::Value;
 
@@ -18,6 +20,11 @@ const AGAIN: Duration = Duration::from_millis(500);
 pub enum Place {
     Tcp(SocketAddr),
     Unix(PathBuf),
+}
+
+struct Server {
+    at: Place,
+    admin_token: String,
 }
 
 /// A request that registers a service or a check.
@@ -40,12 +47,17 @@ impl Definition {
 }
 
 /// Starts a thread that registers these definitions once the server answers. Each list that it is sent replaces the last one.
-pub fn begin(at: Option<Place>, first: Vec<Definition>) -> mpsc::Sender<Vec<Definition>> {
+/// `admin` gets the admin token once the server has bound its ports. It proves that the definitions come from the server's files.
+pub fn begin(at: Option<Place>, admin: SharedToken, first: Vec<Definition>) -> mpsc::Sender<Vec<Definition>> {
     let (sender, lists) = mpsc::channel();
     let keep = move |at: Place| {
+        while admin.get().is_empty() {
+            std::thread::sleep(AGAIN / 10);
+        }
+        let server = Server { at, admin_token: admin.get() };
         let (mut registered, mut next) = (Vec::new(), Some(first));
         while let Some(wanted) = next {
-            registered = replace(&at, &registered, wanted);
+            registered = replace(&server, &registered, wanted);
             next = lists.recv().ok().map(|list| lists.try_iter().last().unwrap_or(list));
         }
     };
@@ -57,25 +69,25 @@ pub fn begin(at: Option<Place>, first: Vec<Definition>) -> mpsc::Sender<Vec<Defi
 }
 
 /// Returns the definitions that are in force afterwards. Those that are unchanged keep the status of their checks.
-fn replace(at: &Place, old: &[Definition], mut new: Vec<Definition>) -> Vec<Definition> {
+fn replace(server: &Server, old: &[Definition], mut new: Vec<Definition>) -> Vec<Definition> {
     let is_same = |one: &Definition, other: &Definition| (one.path, one.id()) == (other.path, other.id());
     for gone in old.iter().rev().filter(|one| !new.iter().any(|other| is_same(one, other))) {
         let id: String = gone.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
-        send(at, &format!("{}/{id}", gone.path.replace("register", "deregister")), gone, "deregistered");
+        send(server, &format!("{}/{id}", gone.path.replace("register", "deregister")), gone, "deregistered");
     }
     new.retain(|one| {
         let path = format!("{}?replace-existing-checks=true", one.path);
         old.contains(one)
-            || send(at, if old.is_empty() { one.path } else { &path }, one, "registered")
+            || send(server, if old.is_empty() { one.path } else { &path }, one, "registered")
             || old.iter().any(|other| is_same(one, other))
     });
     new
 }
 
 /// Repeats the request until the server has a leader. Returns whether it has succeeded.
-fn send(at: &Place, path: &str, definition: &Definition, effect: &str) -> bool {
+fn send(server: &Server, path: &str, definition: &Definition, effect: &str) -> bool {
     loop {
-        match put(at, path, definition) {
+        match put(server, path, definition) {
             Ok((200, _)) => {
                 tracing::info!("{} is {effect}", definition.id());
                 return true;
@@ -106,14 +118,21 @@ fn connect(at: &Place) -> io::Result<TcpStream> {
     }
 }
 
-fn put(at: &Place, path: &str, Definition { token, body, .. }: &Definition) -> io::Result<(u16, String)> {
+fn put(
+    server: &Server,
+    path: &str,
+    Definition { token, body, .. }: &Definition,
+) -> io::Result<(u16, String)> {
+    let Server { at, admin_token } = server;
     let mut stream = connect(at)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let body = body.to_string();
     let length = body.len();
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
     let host = if let Place::Tcp(at) = at { at.to_string() } else { "localhost".into() };
-    let head = format!("PUT {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n");
+    let head = format!(
+        "PUT {path} HTTP/1.1\r\nHost: {host}\r\n{token}{ADMIN_TOKEN}: {admin_token}\r\nConnection: close\r\n"
+    );
     stream.write_all(format!("{head}Content-Length: {length}\r\n\r\n{body}").as_bytes())?;
     let mut bytes = Vec::new();
     stream.take(64 << 10).read_to_end(&mut bytes)?;

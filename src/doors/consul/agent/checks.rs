@@ -51,7 +51,7 @@ impl Draft<'_> {
     ) -> Result<(), Refused> {
         let Definition { kind, ttl, grace, ref probe, .. } = *self.definition;
         let is_agents = matches!(request.via, Via::Agent(_)) && self.definition.is_probe();
-        let probe = if is_agents { "" } else { admit(kind, context, host).map(|()| &**probe)? };
+        let probe = if is_agents { "" } else { admit(kind, request, context, host).map(|()| &**probe)? };
         let mut shown = Map::new();
         for (name, value) in [
             ("Name", self.name),
@@ -83,7 +83,7 @@ impl Draft<'_> {
 }
 
 /// Rejects check types that this server does not run for the host.
-fn admit(kind: &str, context: &Context<'_>, host: &Host) -> Result<(), Refused> {
+fn admit(kind: &str, request: &Request, context: &Context<'_>, host: &Host) -> Result<(), Refused> {
     let why = match kind {
         "docker" => {
             "Docker checks are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
@@ -97,6 +97,7 @@ fn admit(kind: &str, context: &Context<'_>, host: &Host) -> Result<(), Refused> 
         "script" if !host.is_here => {
             "scripts run only on a server's own host: register this check there, or let the host refresh one with a TTL"
         }
+        "script" => return super::needs_operator(request, context, "a script check"),
         _ => return Ok(()),
     };
     Err(Refused::new(500, why))
@@ -128,7 +129,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     let (name, status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
     let definition = definition_of(&object)?;
     let host = context.agent(request, state)?;
-    let definition = definition.with_origin(host.is_here);
+    let definition = definition.registered_by(context.registrant(request).on(&host));
     if !service.is_empty() && state.service(&host.name, service).is_none() {
         return Err(Refused::new(404, format!("ServiceID {service:?} does not exist")));
     }

@@ -200,14 +200,21 @@ pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResu
     Err(Refused::new(500, text))
 }
 
-/// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure. Without ACLs, only clients on the server's
-/// own host may do this.
+/// Fails with 403 unless the caller may control this server.
+fn needs_operator(request: &Request, context: &Context<'_>, what: &str) -> Result<(), Refused> {
+    let credential = match context.config.guard {
+        _ if context.is_operator(request) => return Ok(()),
+        Guard::Off => {
+            "the server's admin token; set CONSUL_HTTP_TOKEN_FILE to the file admin-token in its data directory"
+        }
+        _ => "a token with 'agent:write' on this server",
+    };
+    Err(Refused::new(403, format!("Permission denied: {what} needs {credential}")))
+}
+
+/// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure.
 pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    if context.config.guard == Guard::Off && !context.is_here(request) {
-        let text =
-            "Permission denied: without access control this server can be stopped only from its own host";
-        return Err(Refused::new(403, text));
-    }
+    needs_operator(request, context, "stopping a server")?;
     if context.config.world.is_none() {
         return Err(Refused::new(500, "this server cannot be stopped from here"));
     }

@@ -91,7 +91,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     let mut ids = Vec::new();
     for (check, definition) in all {
         let text = |name| shapes::text(&check, name).map_err(decode_error);
-        let definition = definition.with_origin(host.is_here);
+        let definition = definition.registered_by(context.registrant(request).on(&host));
         let draft = Draft {
             id: text("CheckID")?,
             name: text("Name")?,

@@ -14,6 +14,7 @@ use super::format::{
 use super::grants;
 use crate::catalog::put_registration;
 use crate::coordinates::put_coordinate;
+use crate::definitions::Registrant;
 use crate::kv::VALUE_MAX;
 use crate::ops::Ops;
 use crate::queries::put_definition;
@@ -197,13 +198,24 @@ impl Importer {
             object.remove("ID"); // The server has a different id in this cluster.
         }
         self.at(create, modify);
-        put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, false, &mut self.ops).is_ok()
+        put_registration(
+            std::mem::take::<Map<_, _>>(object),
+            &self.datacenter,
+            Registrant::default(),
+            &mut self.ops,
+        )
+        .is_ok()
     }
 
     /// Clears the id of a former server's node, so that a new server with the same name can take it over.
     fn free_name(&mut self, mut value: Json) {
         let Some(object) = value.as_object_mut() else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));
-        let _ = put_registration(std::mem::take::<Map<_, _>>(object), &self.datacenter, false, &mut self.ops);
+        let _ = put_registration(
+            std::mem::take::<Map<_, _>>(object),
+            &self.datacenter,
+            Registrant::default(),
+            &mut self.ops,
+        );
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::change::{Change, is_script};
 use crate::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::definitions::Definition;
+use crate::definitions::{Definition, Registrant};
 use crate::probes::plan::Plan;
 use crate::probes::watch::Watch;
 use crate::shapes;
@@ -161,7 +161,9 @@ impl Registry {
     pub fn start_probes(&mut self, now: Nanos, mut start: impl FnMut(u64, Box<dyn Talk>, Nanos)) {
         for (id, check) in &mut self.checks {
             let watch = check.watch.get_or_insert_with(|| {
-                let definition = Definition::read(&check.body).unwrap_or_default().with_origin(true);
+                let definition = Definition::read(&check.body)
+                    .unwrap_or_default()
+                    .registered_by(Registrant { is_local: true });
                 let plan = Plan::read(&definition.probe, "", "", true);
                 let first = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
                 Watch::new(

@@ -5,6 +5,7 @@ use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use quorate_wire::response::{Body, take_head};
 
 use crate::definitions::OUTPUT_MAX;
+use crate::request::CHECK;
 
 /// Reading stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;
@@ -103,6 +104,9 @@ impl Http {
                 out.push_str(&format!("{name}: {default}\r\n"));
             }
         }
+        // This precedes the check's own headers, so they cannot override it. `Connection: close` keeps a server from reading the
+        // body as a second request without it.
+        out.push_str(&format!("{CHECK}: 1\r\n"));
         for (name, value) in self.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Host")) {
             out.push_str(&format!("{name}: {value}\r\n"));
         }

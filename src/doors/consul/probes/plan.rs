@@ -21,7 +21,7 @@ pub struct Plan {
     pub protocol: Protocol,
     pub interval: Nanos,
     pub timeout: Nanos,
-    /// The check was registered from a server's own host.
+    /// See `Registrant::is_local`.
     pub is_local: bool,
     /// The number of consecutive results needed to change to passing, warning and critical.
     pub successes: u64,

@@ -18,6 +18,7 @@ mod lists;
 mod probes;
 mod rest;
 mod rights;
+mod trust;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -28,7 +29,10 @@ thread_local! {
 
 pub fn config() -> quorate_doors::consul::Config {
     let probe = |probe| PROBES.with_borrow_mut(|all| all.push(probe));
+    let secrets = quorate_doors::consul::secrets::Secrets::default();
+    secrets.admin.set("admin");
     quorate_doors::consul::Config {
+        secrets,
         world: Some(quorate_doors::consul::World {
             reload: || (),
             stop: || {},

@@ -23,7 +23,7 @@ fn status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
 }
 
 /// Advances time in small steps. Returns the probes that started, except host probes.
-fn wait(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
+pub fn wait(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
     for _ in 0..10 * seconds {
         world.now.0 += SECOND / 10;
         heard(world, conn);

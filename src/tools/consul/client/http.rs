@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use quorate_doors::consul::datacenters::FORWARDED;
-use quorate_doors::consul::local::{self, AGENT, BODY_MAX, CROSS_SITE};
+use quorate_doors::consul::local::{self, AGENT, BODY_MAX, CHECK, CROSS_SITE};
 use quorate_wire::chunks::{END, put_chunk};
 use quorate_wire::http1::{self, EMPTY_HEADERS, Front, Requests, decoded, put_close, put_header, put_status};
 
@@ -138,7 +138,13 @@ fn respond(agent: &Agent, client: &TcpStream, http: &http1::Request<'_, '_>) -> 
     if (shown.is_none() || !agent.plan.has_acl) && local::is_cross_site(http.headers) {
         return (Whole::text(403, CROSS_SITE), None);
     }
-    let (path, token) = (text(path, false), shown.unwrap_or_else(|| agent.default_token.get()));
+    // A client that cannot reach this port may still register a check that does.
+    let is_check = !http.headers.first(CHECK).is_empty();
+    if is_check && !matches!(http.method, "GET" | "HEAD") {
+        return (Whole::text(403, "Permission denied: a health check may only read from an agent"), None);
+    }
+    let token = shown.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
+    let path = text(path, false);
     let mut headers = Vec::new();
     http.headers.put_end_to_end(&mut headers, &OWN_HEADERS);
     let mut request =
