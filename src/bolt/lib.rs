@@ -67,4 +67,6 @@ pub enum Error {
         "bucket {bucket}, page {page}: {what}; the file is damaged: take another snapshot with `etcdctl snapshot save`"
     )]
     Damaged { bucket: String, page: u64, what: String },
+    #[error("{0} is too long for quorate: delete it, compact etcd, and take another snapshot")]
+    TooLong(String),
 }

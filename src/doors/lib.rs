@@ -22,5 +22,5 @@ pub use quorate_etcd as etcd;
 pub use quorate_native as native;
 pub use quorate_zk as zk;
 
-/// The longest payload that a door writes. The configuration checks that a batch can hold it.
-pub const WRITE_MAX: usize = zk::FRAME_LIMIT as usize + zk::IDS_MAX;
+// ZooKeeper's protocol has no error for an oversized request, so each frame that its door accepts must fit into a command.
+const _: () = assert!(zk::FRAME_LIMIT as usize + zk::IDS_MAX + 32 <= quorate_state::PAYLOAD_MAX);

@@ -13,9 +13,7 @@ pub use quorate_base::keys::{BadConfig, Listen, Size};
 use quorate_base::ports::Listener;
 use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Right, Rights};
 use quorate_doors::{self as doors, NodeKeys, Tls, listener};
-use quorate_journal::{BATCH_HEAD, BATCH_MAX};
 use quorate_pipeline::layout::{self, Loop, Pin};
-use quorate_state::ENVELOPE;
 use quorate_tls as tls;
 
 use crate::mover;
@@ -189,9 +187,6 @@ pub struct Config {
     pub moves: Option<mover::Keys>,
     pub log: tracing::Level,
 }
-
-/// A write must fit into one batch of the log, with its envelope.
-const _: () = assert!(doors::WRITE_MAX + ENVELOPE + 32 <= BATCH_MAX - BATCH_HEAD);
 
 /// The highest limit of connections that can be configured for a loop.
 const CONNECTIONS_MAX: usize = 1 << 20;

@@ -99,12 +99,14 @@ pub enum Status {
         "users and roles cannot be changed here during a move; change them where etcd leads, or finish the move"
     )]
     UsersFrozen = 50,
+    #[error("the request, or a name in it, is too large; nothing has changed")]
+    TooLarge = 51,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 41] = [
+        const ALL: [Status; 42] = [
             Ok,
             Malformed,
             SessionGone,
@@ -146,6 +148,7 @@ impl Status {
             Moved,
             Loading,
             UsersFrozen,
+            TooLarge,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }

@@ -135,10 +135,9 @@ pub trait Realm {
     /// Applies one committed command. A malformed payload must produce an error reply, without a panic or a change of state.
     fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow;
 
-    /// Writes the "disk full" reply for a command that the leader has replaced with a stub (see the module `refuse`). Changes no
-    /// data.
-    fn refuse(&mut self, _command: &Command<'_>, effects: &mut Effects) {
-        reply::bare(&mut effects.reply, Status::DiskFull, 0);
+    /// Writes the error reply for a command that a stub has replaced (see the module `refuse`). Changes no data.
+    fn refuse(&mut self, command: &Command<'_>, effects: &mut Effects) {
+        reply::bare(&mut effects.reply, refuse::status(command), 0);
     }
 
     /// Prefetches the records that the next commands, all of this kind, will touch. Changes no state.

@@ -1,16 +1,33 @@
-//! Rejects writes when no majority of the disks has room for a larger state. The leader replaces each such command with a stub:
-//! the same envelope, marked as refused, without a payload. Sequence numbers thus stay consecutive, all replicas reject the same
-//! commands, and a door only has to translate the error.
+//! Rejects writes before they are logged. A stub replaces the command: the same envelope, marked as refused, without its payload.
+//! Sequence numbers thus stay consecutive, all replicas reject the same commands, and a door only has to translate the error.
+//!
+//! An edge rejects a command that no batch can hold. The leader rejects commands that add data when no majority of the disks has
+//! room for a larger state.
 
 use quorate_state::{Command, Envelope, RealmId};
 
-use super::{catalog, kv, register, tree, v2};
+use super::{Status, catalog, kv, register, tree, v2};
+
+/// The payload of the stub for an oversized command. The stub for a full disk has none.
+const TOO_LARGE: &[u8] = &[1];
+
+/// The error for the client of a stub.
+pub fn status(stub: &Command<'_>) -> Status {
+    if stub.payload == TOO_LARGE { Status::TooLarge } else { Status::DiskFull }
+}
+
+/// Appends the stub for a command that no batch can hold.
+#[cold]
+pub fn too_large(envelope: Envelope, out: &mut Vec<u8>) {
+    Envelope { refused: 1, ..envelope }.write(TOO_LARGE, out);
+}
 
 /// The number of error replies that a stub for this command must produce. 0 if the command adds no data and is never rejected.
 fn answers(command: &Command<'_>) -> u32 {
     let kind = command.envelope.kind;
     match RealmId::from_byte(command.envelope.realm) {
         Some(RealmId::Kv) if kind == kv::source::MOVE => u32::from(kv::source::Move::adds(command.payload)),
+        Some(RealmId::Kv) if kind == kv::ops::AUTH => u32::from(kv::ops::Act::adds(command.payload)),
         Some(RealmId::Kv) => kv::ops::adds(kind, command.payload),
         Some(RealmId::Tree) => u32::from(tree::ops::adds(kind, command.payload)),
         Some(RealmId::Catalog) => catalog::ops::adds(kind, command.payload),
@@ -32,8 +49,8 @@ pub fn stubs(commands: &[u8], level: u16) -> Option<Vec<u8>> {
         match answers(&command) {
             0 => out.extend_from_slice(&commands[at..end]),
             refused => {
-                let start = Envelope { refused, ..command.envelope }.begin(level, &mut out);
-                Envelope::finish(&mut out, start);
+                let stub = Envelope { refused, ..command.envelope };
+                Command::encode(stub, level, &mut out, |_| {}).expect("the payload is empty");
             }
         }
         at = end;
@@ -46,7 +63,7 @@ mod tests {
     use super::*;
     use crate::kv::ops::{Delete, Grant, Node, Op, Put, Step, Txn, WRITE, Write};
     use crate::machine::{Applied, Machine};
-    use crate::reply::{Reply, Status};
+    use crate::reply::Reply;
     use crate::{Effects, Stamp};
 
     fn put(key: &[u8]) -> Op {

@@ -8,6 +8,14 @@ use quorate_base::Origin;
 /// Bytes of a full envelope; the payload follows, then zeros up to the next multiple of 16.
 pub const ENVELOPE: usize = 48;
 
+/// The largest payload. Its command fills a batch of the log.
+pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE;
+
+/// A payload that the log cannot hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a command has {0} bytes, and the limit is {PAYLOAD_MAX}")]
+pub struct CommandTooLarge(usize);
+
 /// The feature level from which on envelopes omit fields that are zero.
 const SHORT_SINCE: u16 = 2;
 
@@ -49,7 +57,7 @@ pub struct Envelope {
     pub feature: u16,
     /// The user, by the number that the authoriser has given them; 0 before a login.
     pub principal: u32,
-    /// In a stub: the number of answers that are due for the command, which the leader refused for lack of space.
+    /// In a stub: the number of answers that are due for the command, which was rejected before it was logged.
     /// Otherwise 0.
     pub refused: u32,
     /// The client's session; 0 if the door has no sessions.
@@ -88,16 +96,16 @@ pub const fn size_of_command(payload: usize) -> usize {
 }
 
 impl Envelope {
-    /// Appends the command to `out`, padded, in the format that every release reads.
+    /// Appends one of the server's own commands in the format that every release reads. Use `Command::encode` if a client can
+    /// make the payload larger than a key.
     pub fn write(&self, payload: &[u8], out: &mut Vec<u8>) {
-        let start = self.begin(0, out);
-        out.extend_from_slice(payload);
-        Envelope::finish(out, start);
+        Command::encode(*self, 0, out, |out| out.extend_from_slice(payload))
+            .expect("the server's own commands are small");
     }
 
     /// Appends only the envelope, for a log of feature level `level`. The caller appends the payload, then calls `finish`
     /// with the value returned here.
-    pub fn begin(&self, level: u16, out: &mut Vec<u8>) -> usize {
+    fn begin(&self, level: u16, out: &mut Vec<u8>) -> usize {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
         let is_short = level >= SHORT_SINCE;
@@ -124,7 +132,7 @@ impl Envelope {
     }
 
     /// Writes the payload's length into the envelope at `start`, and pads the command.
-    pub fn finish(out: &mut Vec<u8>, start: usize) {
+    fn finish(out: &mut Vec<u8>, start: usize) {
         let bits = u32::from_le_bytes(out[start..start + 4].try_into().unwrap());
         let length = out.len() - start - Envelope::size(bits);
         out[start..start + 4].copy_from_slice(&(bits | length as u32).to_le_bytes());
@@ -167,6 +175,28 @@ impl Envelope {
 }
 
 impl<'a> Command<'a> {
+    /// Appends a command to `out`, for a log of feature level `level`. `payload` must only append to the vector. This is the only
+    /// way to encode a command, so each one fits into a batch. After an error, `out` is unchanged.
+    #[inline]
+    pub fn encode(
+        envelope: Envelope,
+        level: u16,
+        out: &mut Vec<u8>,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), CommandTooLarge> {
+        let start = envelope.begin(level, out);
+        let payload_start = out.len();
+        payload(out);
+        let length = out.len() - payload_start;
+        if length > PAYLOAD_MAX {
+            out.truncate(start);
+            out.shrink_to_fit();
+            return Err(CommandTooLarge(length));
+        }
+        Envelope::finish(out, start);
+        Ok(())
+    }
+
     /// Takes a command off the front of `input`. `None`: the end of the input, or invalid bytes; in the latter case some
     /// input is left.
     pub fn take(input: &mut &'a [u8]) -> Option<Command<'a>> {

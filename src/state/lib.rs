@@ -13,7 +13,7 @@ pub mod timers;
 pub mod trail;
 mod varint;
 
-pub use command::{Command, ENVELOPE, Envelope, RealmId};
-pub use table::{Frozen, Key, Table, Wants};
+pub use command::{Command, ENVELOPE, Envelope, PAYLOAD_MAX, RealmId};
+pub use table::{Frozen, Key, KeyTooLong, Table, TableKey, Wants};
 pub use timers::Timers;
 pub use trail::{FrozenTrail, Trail};

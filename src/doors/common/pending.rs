@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Ends, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, Origin};
-use quorate_state::{Envelope, RealmId};
+use quorate_realms::refuse;
+use quorate_state::{Command, Envelope, RealmId};
 
 use crate::link::PIECE;
 use crate::{Level, Link, Numbered, Standing, Stop};
@@ -198,7 +199,7 @@ impl<'a> Cx<'a> {
     }
 
     /// Submits a command to the log and returns its sequence number. `payload` must only append to the vector. `token` is
-    /// returned with the outcome.
+    /// returned with the outcome. If the log cannot hold the payload, the outcome is the realm's error reply.
     pub fn write(&mut self, write: &Write, token: u64, payload: impl FnOnce(&mut Vec<u8>)) -> u64 {
         self.pending.write(self.now, write, self.conn, token, payload)
     }
@@ -408,9 +409,10 @@ impl PendingRequests {
             origin: self.origin,
             sequence,
         };
-        let start = envelope.begin(self.standing.level, &mut self.commands);
-        payload(&mut self.commands);
-        Envelope::finish(&mut self.commands, start);
+        let start = self.commands.len();
+        if Command::encode(envelope, self.standing.level, &mut self.commands, payload).is_err() {
+            refuse::too_large(envelope, &mut self.commands);
+        }
         let bytes = (self.commands.len() - start) as u32;
         self.waiting.push_back(Waiting { conn, token, since: now, bytes });
         self.waiting_bytes += bytes as usize;
@@ -477,7 +479,6 @@ impl PendingRequests {
 #[cfg(test)]
 mod tests {
     use quorate_base::{BootCount, NodeId};
-    use quorate_state::Command;
 
     use super::*;
 

@@ -27,6 +27,11 @@ pub struct ListCursor {
     pub sorted: Vec<Sorted>,
     pub is_sorted: bool,
     pub shown: usize,
+    /// The operations of a read-only transaction, and the offset of the next one.
+    pub ops: Vec<u8>,
+    pub op_offset: usize,
+    /// The transaction has skipped a record that the caller may not read.
+    pub has_hidden: bool,
 }
 
 #[derive(Debug)]

@@ -21,9 +21,9 @@ use crate::request::Request;
 /// The number of records rendered in one turn. A row may read a few related records.
 const ROWS: usize = 250;
 /// The number of records scanned in one turn when no rows are rendered.
-const SCANS: usize = 1_000;
+pub const SCANS: usize = 1_000;
 /// A turn starts no further row after this many bytes.
-const BYTES: usize = 64 << 10;
+pub const BYTES: usize = 64 << 10;
 /// The work of one slice of a list. A slice takes time even if a filter rejects all its rows.
 pub const SLICE_WORK: usize = quorate_base::work::TURN / 4;
 

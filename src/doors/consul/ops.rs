@@ -2,12 +2,12 @@
 
 use quorate_door::Write;
 use quorate_realms::catalog::fields::Fields;
-use quorate_realms::catalog::ops::{self, NOT_DONE, Op, REFUSED};
+use quorate_realms::catalog::ops::{self, NOT_DONE, Op, REFUSED, RESULTS_DROPPED};
 use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::rights::By;
 use quorate_realms::catalog::{LEVEL, NO_TOKEN};
 use quorate_realms::reply::{self, Status};
-use quorate_state::RealmId;
+use quorate_state::{PAYLOAD_MAX, RealmId};
 
 use crate::refusal::Refused;
 use crate::reply::Reply;
@@ -28,6 +28,8 @@ pub struct Ops {
     pub payload: Vec<u8>,
     /// An unused id, for a record that the request creates.
     pub fresh: Id,
+    /// The payload stops growing once it exceeds this size. The log then rejects it as a whole.
+    limit: usize,
 }
 
 impl Ops {
@@ -35,16 +37,29 @@ impl Ops {
     pub fn new(fresh: Id, by: Option<By>) -> Ops {
         let mut payload = vec![0];
         By::write(by, &mut payload);
-        Ops { payload, fresh }
+        Ops { payload, fresh, limit: PAYLOAD_MAX }
     }
 
     /// A list without the command's header.
     pub fn bare() -> Ops {
-        Ops { payload: Vec::new(), fresh: [0; 16] }
+        Ops { payload: Vec::new(), fresh: [0; 16], limit: usize::MAX }
     }
 
     pub fn push(&mut self, op: &Op<'_>) {
-        op.write(&mut self.payload);
+        if self.payload.len() <= self.limit {
+            op.write(&mut self.payload);
+        }
+    }
+
+    /// Fails if the operations take more than `limit` bytes.
+    pub fn check_size(&self, limit: usize) -> Result<(), Refused> {
+        if self.payload.len() <= limit {
+            return Ok(());
+        }
+        Err(Refused::new(
+            413,
+            format!("the request expands to more than {limit} bytes; shorten its names, or split it"),
+        ))
     }
 
     pub fn all(&self) -> impl Iterator<Item = Op<'_>> {
@@ -106,6 +121,12 @@ impl<'a> Applied<'a> {
             .ok_or_else(|| Refused::new(500, "the catalog returned no result"))?;
         if reply.status != Status::Ok {
             return Err(Refused::new(500, reply.status.to_string()));
+        }
+        if reply.flags & RESULTS_DROPPED != 0 {
+            return Err(Refused::new(
+                500,
+                "the transaction took effect, but its results are too large to return",
+            ));
         }
         let refused = reply.flags & REFUSED != 0;
         let applied = Applied { done: reply.flags & NOT_DONE == 0, body: reply.body, refused };

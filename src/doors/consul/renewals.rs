@@ -17,6 +17,8 @@ use crate::reply::Reply;
 
 /// The minimum interval between commands.
 const PAUSE: Nanos = Nanos(40_000_000);
+/// The maximum number of renewals in one command.
+const BATCH_MAX: usize = 256;
 
 struct Renewal {
     conn: ConnId,
@@ -42,7 +44,7 @@ impl Renewals {
     }
 
     pub fn write(&mut self, cx: &mut Cx<'_>) {
-        let all = std::mem::take(&mut self.next);
+        let all = self.next.drain(..self.next.len().min(BATCH_MAX)).collect::<Vec<_>>();
         cx.write(&write(ops::RENEW), RENEWALS, |out| {
             for Renewal { by, id, .. } in &all {
                 By::write(*by, out);
@@ -50,7 +52,9 @@ impl Renewals {
             }
         });
         self.in_flight.push_back(all);
-        self.not_before = cx.now.plus(PAUSE);
+        if self.next.is_empty() {
+            self.not_before = cx.now.plus(PAUSE);
+        }
     }
 
     /// Calls `respond` for each renewal of the oldest command. The reply is `None` if the outcome is unknown.

@@ -24,6 +24,8 @@ use crate::shapes::{self, decode};
 
 const SECOND: u64 = 1_000_000_000;
 const DELAY_MAX: u64 = 60 * SECOND;
+/// The size limit of a session. Every member copies its record for each renewal.
+const RECORD_MAX: usize = 16 << 10;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
@@ -36,6 +38,7 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
         }
         ops.push(&Op::Open(ops.fresh, session));
     })?;
+    ops.check_size(RECORD_MAX)?;
     Ok(Plan::Commit(created))
 }
 

@@ -10,14 +10,17 @@ use serde_json::{Map, Value};
 
 use crate::catalog::{CheckParts, ServiceParts};
 use crate::context::Context;
+use crate::cursor::ListCursor;
 use crate::json::{Object, put_list};
 use crate::kv::VALUE_MAX;
+use crate::lists::{BYTES, SCANS};
 use crate::ops::{Applied, Ops, Plan, WriteResult};
-use crate::progress::{Progress, ReadResult};
+use crate::progress::{Progress, ReadResult, ready};
 use crate::records::{parse_uuid, put_check, put_entry, put_node, put_service};
 use crate::refusal::Refused;
 use crate::reply::Reply;
 use crate::request::Request;
+use crate::rights::On;
 use crate::shapes;
 
 const OPS_MAX: usize = 128;
@@ -187,20 +190,22 @@ fn put_failures<'a>(reply: &mut Reply, failures: impl Iterator<Item = (u32, &'a 
     });
 }
 
+fn put_result(out: &mut Vec<u8>, found: Found<'_>) {
+    let mut object = Object::begin(out);
+    match found {
+        Found::Key(key, entry) => put_entry(object.name("KV"), key, &entry),
+        Found::Node(node) => put_node(object.name("Node"), &node),
+        Found::Service(service) => put_service(object.name("Service"), &service),
+        Found::Check(node, check, service) => put_check(object.name("Check"), node, &check, &service),
+        Found::Grant(..) => {} // Transactions have no ACL operations.
+    }
+    object.end();
+}
+
 fn put_results(reply: &mut Reply, found: &[u8]) {
     reply.body.extend_from_slice(b"{\"Results\":");
     let mut fields = Fields(found);
-    put_list(&mut reply.body, std::iter::from_fn(|| Found::take(&mut fields)), |out, found| {
-        let mut object = Object::begin(out);
-        match found {
-            Found::Key(key, entry) => put_entry(object.name("KV"), key, &entry),
-            Found::Node(node) => put_node(object.name("Node"), &node),
-            Found::Service(service) => put_service(object.name("Service"), &service),
-            Found::Check(node, check, service) => put_check(object.name("Check"), node, &check, &service),
-            Found::Grant(..) => {} // Transactions have no ACL operations.
-        }
-        object.end();
-    });
+    put_list(&mut reply.body, std::iter::from_fn(|| Found::take(&mut fields)), put_result);
     reply.body.extend_from_slice(b",\"Errors\":null");
 }
 
@@ -214,31 +219,75 @@ fn finish(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), R
     Ok(())
 }
 
-/// Runs a read-only transaction.
+/// Runs a read-only transaction. Like a list, its response is written over several turns, as fast as the client reads.
 pub fn run_read_only(
     request: &Request,
     context: &Context<'_>,
     state: &State,
     reply: &mut Reply,
 ) -> ReadResult {
-    let mut ops = Ops::new([0; 16], None);
-    read(request, context, &mut ops)?;
-    let (mut found, mut failures) = (Vec::new(), Vec::new());
-    for (nth, op) in (0..).zip(ops.all()) {
-        let looked = state
-            .judge(&context.rights, &op)
-            .and_then(|()| look(state, &context.rights, &op, usize::MAX, &mut found));
-        failures.extend(looked.err().map(|why| (nth, why)));
+    if !reply.cursor.has_begun {
+        let mut ops = Ops::bare();
+        read(request, context, &mut ops)?;
+        reply.header("X-Consul-Knownleader", "true");
+        reply.header("X-Consul-Lastcontact", "0");
+        let (mut fields, mut failures) = (Fields(&ops.payload), Vec::new());
+        for (nth, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
+            let result =
+                state.judge(&context.rights, &op).and_then(|()| look(state, &context.rights, &op, |_| {}));
+            failures.extend(result.err().map(|error| (nth, error)));
+        }
+        if !failures.is_empty() {
+            put_failures(reply, failures.iter().map(|(nth, error)| (*nth, &error[..])));
+            return end_read_only(request, reply);
+        }
+        (reply.cursor.ops, reply.cursor.has_begun) = (ops.payload, true);
+        reply.body.extend_from_slice(b"{\"Results\":[");
     }
-    match failures.is_empty() {
-        true => put_results(reply, &found),
-        false => put_failures(reply, failures.iter().map(|(nth, why)| (*nth, &why[..]))),
+    let progress = put_next_results(context, state, reply);
+    reply.cursor.has_hidden |= context.rights.has_hidden();
+    ready!(progress);
+    reply.body.extend_from_slice(b"],\"Errors\":null");
+    end_read_only(request, reply)
+}
+
+/// Writes one turn's part of the results. No operation can fail, because all have been checked against this state.
+fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Progress {
+    let Reply { cursor: ListCursor { ops, op_offset, next, rows, .. }, body, work, .. } = reply;
+    let mut put = |body: &mut Vec<u8>, found: Found<'_>| {
+        body.extend((*rows > 0).then_some(b','));
+        *rows += 1;
+        put_result(body, found);
+    };
+    let (mut fields, full, mut visits) = (Fields(&ops[*op_offset..]), body.len() + BYTES, 0);
+    while let Some(op) = Op::take(&mut fields) {
+        if body.len() >= full {
+            return Progress::Continue;
+        }
+        if let Op::Key(Verb::GetTree, prefix, _) = op {
+            for (key, entry) in state.entries(prefix, &std::mem::take(next)) {
+                if visits == SCANS || body.len() >= full {
+                    *next = key;
+                    return Progress::Continue;
+                }
+                visits += 1;
+                if context.can_read(On::Key, &key) {
+                    put(body, Found::Key(&key, entry));
+                }
+            }
+        } else {
+            let _ = look(state, &context.rights, &op, |found| put(body, found));
+        }
+        *op_offset = ops.len() - fields.0.len();
     }
-    reply.header("X-Consul-Knownleader", "true");
-    reply.header("X-Consul-Lastcontact", "0");
+    *work += visits * quorate_base::work::RECORD;
+    Progress::Done
+}
+
+fn end_read_only(request: &Request, reply: &mut Reply) -> ReadResult {
     let rest = br#","Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"","NotModified":false,"Backend":0,"ResultsFilteredByACLs":"#;
     reply.body.extend_from_slice(rest);
-    reply.put_bool(context.rights.has_hidden() && !request.token.is_empty());
+    reply.put_bool(reply.cursor.has_hidden && !request.token.is_empty());
     reply.body.push(b'}');
     Ok(Progress::Done)
 }

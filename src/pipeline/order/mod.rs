@@ -329,8 +329,9 @@ impl Order {
         let Some(msg) = self.replica.on_message(now, sender, msg) else { return };
         match msg {
             Msg::Forward { epoch, origin, first, count, commands } => {
-                if epoch == self.replica.promised() && self.replica.is_leader() {
-                    self.queue.admit(Piece { origin, first, count, commands, arrived: now });
+                let piece = Piece { origin, first, count, commands, arrived: now };
+                if epoch == self.replica.promised() && self.replica.is_leader() && piece.is_well_formed() {
+                    self.queue.admit(piece);
                 }
             }
             Msg::Touches { ids } if self.replica.is_leader() => {

@@ -4,11 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Nanos, Origin, PAGE};
-use quorate_journal::{BATCH_HEAD, Builder};
+use quorate_journal::{BATCH_HEAD, BATCH_MAX, Builder};
 use quorate_realms::refuse;
-use quorate_state::Command;
+use quorate_state::{Command, ENVELOPE, PAYLOAD_MAX};
 
 use crate::parcel::Intake;
+
+/// The bytes of commands that one batch holds.
+const BODY_MAX: usize = BATCH_MAX - BATCH_HEAD;
+const _: () = assert!(ENVELOPE + PAYLOAD_MAX == BODY_MAX);
 
 /// The longest that a small batch waits for more commands.
 const GATHER: Nanos = Nanos(1_000_000);
@@ -23,6 +27,16 @@ pub struct Piece {
     pub commands: Arc<Vec<u8>>,
     /// When the piece reached this node's order stage.
     pub arrived: Nanos,
+}
+
+impl Piece {
+    /// Whether the bytes are exactly `count` commands. Check this for a piece from another node.
+    pub fn is_well_formed(&self) -> bool {
+        let mut rest = &self.commands[..];
+        (0..self.count).all(|_| Command::take(&mut rest).is_some())
+            && rest.is_empty()
+            && self.first < u64::MAX - u64::from(self.count)
+    }
 }
 
 /// The commands of this node's clients that are not applied yet, in order for each lane. Every new leader receives them again.
@@ -78,7 +92,7 @@ impl Queue {
     /// Queues commands that the leader issues itself, such as expirations. They have no origin and are not retried.
     pub fn push_internal(&mut self, now: Nanos, count: u32, commands: Vec<u8>) {
         let commands = Arc::new(commands);
-        self.pieces.push_back(Piece { origin: Origin(0), first: 0, count, commands, arrived: now });
+        self.push(Piece { origin: Origin(0), first: 0, count, commands, arrived: now });
     }
 
     /// Queues a piece, without the commands that were already queued in this epoch.
@@ -100,7 +114,22 @@ impl Queue {
             };
         }
         *next = end;
-        self.pieces.push_back(piece);
+        self.push(piece);
+    }
+
+    /// Queues a piece. One that no batch can hold is split into single commands.
+    fn push(&mut self, piece: Piece) {
+        if piece.commands.len() <= BODY_MAX {
+            return self.pieces.push_back(piece);
+        }
+        for (first, Command { envelope, payload }) in (piece.first..).zip(Command::all(&piece.commands)) {
+            let mut command = Vec::new();
+            // A follower of release 0.3.0 does not check the size.
+            if Command::encode(envelope, 0, &mut command, |out| out.extend_from_slice(payload)).is_err() {
+                refuse::too_large(envelope, &mut command);
+            }
+            self.pieces.push_back(Piece { first, count: 1, commands: Arc::new(command), ..piece });
+        }
     }
 
     /// How long the oldest piece has waited.
@@ -190,7 +219,6 @@ fn drop_command(rest: &mut &[u8]) {
 #[cfg(test)]
 mod tests {
     use quorate_base::{BootCount, NodeId, Origin};
-    use quorate_journal::BATCH_MAX;
     use quorate_state::Envelope;
 
     use super::*;
@@ -227,5 +255,29 @@ mod tests {
         }
         assert_eq!(next, 4005);
         assert_eq!(pieces.iter().flat_map(|piece| piece.commands.to_vec()).collect::<Vec<u8>>(), commands);
+    }
+
+    fn drain(queue: &mut Queue) -> u32 {
+        std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, None).count())).sum()
+    }
+
+    /// The leader expires up to 128 znodes at a time, and each command holds a path.
+    #[test]
+    fn the_leaders_own_commands_are_split() {
+        let (mut queue, mut commands) = (Queue::default(), Vec::new());
+        (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
+        queue.push_internal(Nanos(0), 128, commands);
+        assert_eq!(drain(&mut queue), 128);
+    }
+
+    /// A follower of release 0.3.0 forwards such a command.
+    #[test]
+    fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
+        let mut commands = vec![0; ENVELOPE + BATCH_MAX];
+        commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
+        let mut queue = Queue::default();
+        let commands = Arc::new(commands);
+        queue.admit(Piece { origin: Origin(1), first: 1, count: 1, commands, arrived: Nanos(0) });
+        assert_eq!(drain(&mut queue), 1);
     }
 }

@@ -49,7 +49,7 @@ impl Catalog {
         self.stop(place);
         self.work.changed = true;
         let number = self.work.index << 16 | self.work.beats.len() as u64 & 0xffff;
-        numbered::set(self.state.table_mut(Place::Beats), place, number);
+        numbered::set(&mut self.state, Place::Beats, place, number);
         self.work.beats.push((number, Nanos(span)));
     }
 

@@ -26,7 +26,7 @@ impl Catalog {
         }
         let mut record = Vec::new();
         new.write(&mut record);
-        self.state.table_mut(Place::Coordinates).put(&key(&[asked.node]), &record);
+        self.state.put(Place::Coordinates, &key(&[asked.node]), &record);
         self.change(Topic::Coordinates);
     }
 
@@ -37,7 +37,7 @@ impl Catalog {
         }
         let mut record = Vec::new();
         Setting { create: old.map_or(index, |old| old.create), modify: index, ..asked }.write(&mut record);
-        self.state.table_mut(Place::Meta).put(b"s", &record);
+        self.state.put(Place::Meta, b"s", &record);
         self.work.changed = true;
         true
     }

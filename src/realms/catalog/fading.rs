@@ -9,7 +9,7 @@ use super::{Catalog, numbered};
 impl Catalog {
     pub(super) fn fade(&mut self, key: &[u8], span: u64) {
         let at = self.work.now.0.saturating_add(span);
-        numbered::set(self.state.table_mut(Place::Fading), key, at);
+        numbered::set(&mut self.state, Place::Fading, key, at);
     }
 
     /// Deletes the next expired key. Returns false if there is none.

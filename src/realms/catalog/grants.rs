@@ -141,14 +141,14 @@ impl Catalog {
             let new = Grant { modify: index, ..new };
             let mut record = Vec::new();
             new.write(&mut record);
-            self.state.table_mut(Place::Grants).put(&place(kind, &id), &record);
+            self.state.put(Place::Grants, &place(kind, &id), &record);
             let names = self.state.table_mut(Place::GrantNames);
             if let Some(old) = old {
                 names.remove(&place(kind, old.name.as_bytes()));
             } else if new.span > 0 {
                 self.work.timers.push((id, Nanos(new.span)));
             }
-            names.put(&place(kind, new.name.as_bytes()), &id);
+            self.state.put(Place::GrantNames, &place(kind, new.name.as_bytes()), &id);
             self.change(Topic::Grants);
         }
         if let Some(grant) = self.state.grant(kind, &id) {

@@ -107,7 +107,7 @@ impl Catalog {
         let mut record = std::mem::take(&mut self.record);
         record.clear();
         new.write(&mut record);
-        self.state.table_mut(Place::Keys).put(key, &record);
+        self.state.put(Place::Keys, key, &record);
         self.record = record;
         self.hold(key, before, session);
         self.change(Topic::Keys);
@@ -119,12 +119,11 @@ impl Catalog {
         if before == session {
             return;
         }
-        let table = self.state.table_mut(Place::Held);
         if let Some(before) = before {
-            table.remove(&[&before[..], key].concat());
+            self.state.table_mut(Place::Held).remove(&[&before[..], key].concat());
         }
         if let Some(session) = session {
-            table.put(&[&session[..], key].concat(), &[]);
+            self.state.put(Place::Held, &[&session[..], key].concat(), &[]);
         }
     }
 
@@ -144,8 +143,8 @@ impl Catalog {
     /// Records a tombstone for a key or, with `is_tree`, for a prefix.
     fn bury(&mut self, key: &[u8], is_tree: bool) {
         let index = self.work.index;
+        numbered::set(&mut self.state, Place::Graves, &grave(key, is_tree), index);
         let graves = self.state.table_mut(Place::Graves);
-        numbered::set(graves, &grave(key, is_tree), index);
         if graves.len() > GRAVES
             && let Some((index, oldest)) = numbered::first(graves)
         {
@@ -165,8 +164,9 @@ impl Catalog {
         }
         self.state.table_mut(Place::Held).remove(&[&id[..], key].concat());
         if delay > 0 {
-            let (now, delays) = (self.work.now.0, self.state.table_mut(Place::Delays));
-            numbered::set(delays, key, now + delay);
+            let now = self.work.now.0;
+            numbered::set(&mut self.state, Place::Delays, key, now.saturating_add(delay));
+            let delays = self.state.table_mut(Place::Delays);
             // Remove up to two expired delays for each new one, so that they do not accumulate.
             for _ in 0..2 {
                 match numbered::first(delays) {

@@ -9,6 +9,7 @@
 //! | `ops` | commands, operations and replies |
 //! | `work` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
+//! | `limits` | the limits of a transaction that writes |
 //! | `fading` | keys with a TTL |
 //! | `restore` | restores a Consul snapshot |
 //! | `grants` | policies, roles and tokens |
@@ -26,6 +27,7 @@ mod fading;
 pub mod fields;
 pub mod grants;
 mod keys;
+mod limits;
 mod look;
 mod nodes;
 mod numbered;

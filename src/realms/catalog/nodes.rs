@@ -61,15 +61,14 @@ impl Catalog {
         let name = key(&[node.name]);
         let mut record = Vec::new();
         node.write(&mut record);
-        self.state.table_mut(Place::Nodes).put(&name, &record);
-        let found_by = self.state.table_mut(Place::NodesBy);
-        found_by.put(&by_address(node.address, Some(node.create)), &name);
+        self.state.put(Place::Nodes, &name, &record);
+        self.state.put(Place::NodesBy, &by_address(node.address, Some(node.create)), &name);
         if !node.id.is_empty() {
-            found_by.put(&by_id(node.id), &name);
+            self.state.put(Place::NodesBy, &by_id(node.id), &name);
         }
         self.change(Topic::Nodes);
         self.touch_named(b'n', node.name);
-        self.work.then(Step::Touch { node: node.name.into(), from: Vec::new() });
+        self.work.touch_services(node.name);
         Ok(())
     }
 

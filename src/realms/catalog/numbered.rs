@@ -5,6 +5,9 @@ use std::ops::Bound;
 
 use quorate_state::Table;
 
+use super::State;
+use super::tables::Place;
+
 fn by_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
@@ -21,10 +24,10 @@ pub fn get(table: &Table, key: &[u8]) -> Option<u64> {
     table.get(&by_key(key)).map(number)
 }
 
-pub fn set(table: &mut Table, key: &[u8], number: u64) {
-    remove(table, key);
-    table.put(&by_key(key), &number.to_le_bytes());
-    table.put(&by_number(number, key), &[]);
+pub fn set(state: &mut State, place: Place, key: &[u8], number: u64) {
+    remove(state.table_mut(place), key);
+    state.put(place, &by_key(key), &number.to_le_bytes());
+    state.put(place, &by_number(number, key), &[]);
 }
 
 pub fn remove(table: &mut Table, key: &[u8]) {

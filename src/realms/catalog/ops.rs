@@ -37,6 +37,8 @@ pub const REPORTS: u8 = 1;
 /// Flags of a reply.
 pub const NOT_DONE: u16 = 1;
 pub const REFUSED: u16 = 2;
+/// The transaction took effect, but its results were too large. From `LIMITS_LEVEL` on, such a transaction fails instead.
+pub const RESULTS_DROPPED: u16 = 4;
 
 /// The action on a record. `Cas` and `DeleteCas` take the expected index from the record's `modify`. For `Cas`, 0 means that the
 /// record must not exist.
@@ -281,6 +283,12 @@ impl<'a> Op<'a> {
 /// Decodes the header of a `WRITE`: its flags and its caller.
 pub fn take_head(fields: &mut Fields<'_>) -> Option<(u8, Option<By>)> {
     Some((fields.byte()?, By::take(fields)?))
+}
+
+/// Appends the error of the `nth` operation to the body of a reply.
+pub fn put_error(out: &mut Vec<u8>, nth: u32, error: &str) {
+    out.extend_from_slice(&nth.to_le_bytes());
+    out.put_text(error);
 }
 
 /// The number of replies owed if this command is refused for lack of space. 0 if it cannot grow the state.

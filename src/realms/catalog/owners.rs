@@ -41,7 +41,7 @@ impl Catalog {
         };
         if old.id == HOST {
             if found.status == CRITICAL {
-                self.state.table_mut(Place::Doubts).put(&key(&[node, by]), &[]);
+                self.state.put(Place::Doubts, &key(&[node, by]), &[]);
                 self.work.changed = true;
                 let doubts = |owner: &String| self.state.table(Place::Doubts).contains(&key(&[node, owner]));
                 if !owners.iter().flatten().all(doubts) {

@@ -60,9 +60,9 @@ impl Catalog {
         let mut record = Vec::new();
         query.write(&mut record);
         self.drop_query(id);
-        self.state.table_mut(Place::Queries).put(id, &record);
+        self.state.put(Place::Queries, id, &record);
         for place in &places {
-            self.state.table_mut(Place::QueriesBy).put(place, id);
+            self.state.put(Place::QueriesBy, place, id);
         }
         self.change(Topic::Queries);
         Ok(())

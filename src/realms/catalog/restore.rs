@@ -16,7 +16,7 @@ use crate::reply::{self, Status};
 use crate::{Effects, Flow, Stamp};
 
 /// The key that holds the id of the current restore.
-const WHO: &[u8] = b"w";
+const WHO: &[u8; 1] = b"w";
 
 /// Operations that register this cluster's servers again.
 fn servers(state: &State) -> Vec<u8> {
@@ -62,7 +62,7 @@ impl Catalog {
         if is_theirs && nth == GIVEN_UP {
             *staged = Table::new();
         } else if is_theirs {
-            staged.put(&[&b"o"[..], &nth.to_be_bytes()].concat(), fields.0);
+            self.state.put(Place::Staged, &[&b"o"[..], &nth.to_be_bytes()].concat(), fields.0);
         }
         let start = reply::begin(&mut effects.reply);
         let flags = if is_theirs { 0 } else { NOT_DONE };

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use super::State;
 use super::fields::Fields;
 use super::grants::Kind;
-use super::ops::{Op, Verb};
-use super::records::{Grant, Id};
+use super::ops::{self, Op, Verb};
+use super::records::{Grant, Id, Node};
 use super::refusals;
 use super::rules::{Access, On, Rule, Word, word_below, word_on};
 
@@ -115,6 +115,36 @@ impl State {
         Ok(rights)
     }
 
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in its
+    /// reply. An operation passes if an earlier one may change the permission that it needs.
+    pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
+        let (mut fields, mut errors) = (Fields(payload), Vec::new());
+        let Some((flags, by @ Some(_))) = ops::take_head(&mut fields) else { return errors };
+        let Ok(rights) = self.rights(by) else { return errors };
+        let mut has_changed = false;
+        for (nth, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
+            if has_changed && !matches!(op, Op::Key(..)) {
+                continue;
+            }
+            match (self.judge(&rights, &op), op) {
+                (Err(error), _) => {
+                    ops::put_error(&mut errors, nth, &error);
+                    if flags & ops::REPORTS == 0 {
+                        break; // Only a transaction reports further errors.
+                    }
+                }
+                (_, Op::Key(..) | Op::Host(..)) => {}
+                (_, Op::Node(Verb::Set, node)) if self.has_node(&node) => {}
+                _ => has_changed |= !op.reads_only(),
+            }
+        }
+        errors
+    }
+
+    fn has_node(&self, node: &Node<'_>) -> bool {
+        self.node(node.name).is_some_and(|old| old.says_the_same(node))
+    }
+
     /// Authorizes an operation. The results of reads are filtered separately, by `look`.
     pub fn judge(&self, rights: &Rights<'_>, op: &Op<'_>) -> Result<(), String> {
         if rights.by.is_none() {
@@ -132,9 +162,7 @@ impl State {
             Op::Key(_, key, _) => rights.needs(On::Key, Access::ToWrite, key),
             _ if op.reads_only() => Ok(()),
             // Registering a service repeats its node. An unchanged node needs no permission.
-            Op::Node(Verb::Set, node) if self.node(node.name).is_some_and(|old| old.says_the_same(&node)) => {
-                Ok(())
-            }
+            Op::Node(Verb::Set, node) if self.has_node(&node) => Ok(()),
             Op::Node(_, node) => {
                 let renamed = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
                 needs(On::Node, renamed.map_or(node.name, |old| old.name))?;

@@ -53,11 +53,11 @@ impl Catalog {
             Service { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
         let mut record = Vec::new();
         service.write(&mut record);
-        self.state.table_mut(Place::Services).put(&place, &record);
+        self.state.put(Place::Services, &place, &record);
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(service.name)) {
             self.forget_instance(node, &old);
         }
-        self.state.table_mut(Place::Instances).put(&key(&[service.name, node, service.id]), &[]);
+        self.state.put(Place::Instances, &key(&[service.name, node, service.id]), &[]);
         self.touch_named(b's', service.name);
         self.change_services(node);
         Ok(())
@@ -170,12 +170,11 @@ impl Catalog {
         let check = Check { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
         let mut record = Vec::new();
         check.write(&mut record);
-        self.state.table_mut(Place::Checks).put(&place, &record);
-        let of = self.state.table_mut(Place::ChecksOf);
+        self.state.put(Place::Checks, &place, &record);
         if let Some(old) = old {
-            of.remove(&key(&[node, old.service, old.id]));
+            self.state.table_mut(Place::ChecksOf).remove(&key(&[node, old.service, old.id]));
         }
-        of.put(&key(&[node, check.service, check.id]), &[]);
+        self.state.put(Place::ChecksOf, &key(&[node, check.service, check.id]), &[]);
         self.change(Topic::Checks);
         self.touch_checked(node, check.service);
         self.bear(node, &check);
@@ -188,7 +187,7 @@ impl Catalog {
     /// Wakes queries on the services that a check affects: its own, or all on the node.
     fn touch_checked(&mut self, node: &str, service: &str) {
         if service.is_empty() {
-            return self.work.then(Step::Touch { node: node.into(), from: Vec::new() });
+            return self.work.touch_services(node);
         }
         // The service no longer exists if the check is being deleted with it.
         let name = self.state.service(node, service).map(|service| service.name.to_string());

@@ -47,9 +47,8 @@ impl Catalog {
             ..asked
         };
         self.put_session(&id, &session);
-        let table = self.state.table_mut(Place::Bound);
         for check in std::iter::once("").chain(asked.all_checks()) {
-            table.put(&bound(asked.node, check, &id), &[]);
+            self.state.put(Place::Bound, &bound(asked.node, check, &id), &[]);
         }
         if asked.span > 0 {
             self.work.timers.push((id, Nanos(asked.span)));
@@ -62,7 +61,7 @@ impl Catalog {
     fn put_session(&mut self, id: &Id, session: &Session<'_>) {
         let mut record = Vec::new();
         session.write(&mut record);
-        self.state.table_mut(Place::Sessions).put(id, &record);
+        self.state.put(Place::Sessions, id, &record);
     }
 
     /// Deletes a session. Later steps release its locks and delete its queries.
@@ -107,6 +106,7 @@ impl Catalog {
             effects.reply.push(1);
             session.write(&mut effects.reply);
         }
+        effects.work = 8 * effects.reply.len(); // Each record is read, written and returned.
         reply::finish(&mut effects.reply, start, Status::Ok, 0, self.state.index);
     }
 

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use quorate_state::Table;
+use quorate_state::{KeyTooLong, Table, TableKey};
 
 use super::fields::{Fields, PutFields};
 use super::keys::grave;
@@ -20,6 +20,8 @@ pub struct State {
     pub(super) topics: [u64; TOPICS],
     /// Tombstones up to this index have been discarded, so no key listing reports a lower index.
     pub(super) forgotten: u64,
+    /// Set if the running operation could not write a record. The operation then fails, and its command rolls back.
+    pub(super) write_error: Option<KeyTooLong>,
 }
 
 impl std::fmt::Debug for State {
@@ -36,7 +38,7 @@ impl State {
 
     /// Returns to a view that the current command has taken.
     pub(super) fn roll_back(&mut self, view: &State) {
-        let State { tables, index, topics, forgotten } = view;
+        let State { tables, index, topics, forgotten, write_error: _ } = view;
         self.tables.iter_mut().zip(tables).for_each(|(table, view)| table.roll_back(view));
         (self.index, self.topics, self.forgotten) = (*index, *topics, *forgotten);
     }
@@ -47,6 +49,14 @@ impl State {
 
     pub(super) fn table_mut(&mut self, place: Place) -> &mut Table {
         &mut self.tables[place as usize]
+    }
+
+    /// Writes a record, or sets `write_error`.
+    pub(super) fn put(&mut self, place: Place, key: &[u8], value: &[u8]) {
+        match TableKey::new(key) {
+            Ok(key) => _ = self.table_mut(place).put(key, value),
+            Err(error) => self.write_error = Some(error),
+        }
     }
 
     pub fn index(&self) -> u64 {
@@ -245,11 +255,9 @@ impl State {
 
     /// Finds the query with this name, or else the template with the longest matching prefix.
     pub fn query_named(&self, name: &str) -> Option<(Id, Query<'_>)> {
-        let name = name.to_ascii_lowercase();
-        let found_by = |tag, name: &[u8]| self.table(Place::QueriesBy).get(&[&[tag], name].concat());
-        let mut starts = (0..=name.len()).rev().map(|end| &name.as_bytes()[..end]);
-        let id =
-            found_by(b'n', name.as_bytes()).or_else(|| starts.find_map(|start| found_by(b't', start)))?;
+        let (table, template) = (self.table(Place::QueriesBy), topic_key(b't', name));
+        let mut starts = (1..=template.len()).rev().map(|end| &template[..end]);
+        let id = table.get(&topic_key(b'n', name)).or_else(|| starts.find_map(|start| table.get(start)))?;
         let id = id.try_into().ok()?;
         Some((id, self.query(&id)?))
     }

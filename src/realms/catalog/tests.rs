@@ -1,5 +1,6 @@
 //! Tests of the realm without a door: commands and their effects on the state.
 
+mod limits;
 mod rights;
 
 use quorate_state::{Envelope, RealmId};
@@ -34,14 +35,18 @@ impl World {
     /// A realm that no reader has subscribed to.
     fn unwatched() -> World {
         let mut world = World { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
-        let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE, ..Envelope::default() };
-        let raise = Command { envelope, payload: &LEVEL.to_le_bytes() };
-        assert_eq!(
-            world.machine.apply(&Stamp::default(), &raise, false, &mut Effects::default()),
-            Ok(Applied::Done)
-        );
+        world.raise(LEVEL);
         world.write(&[Op::Node(Verb::Set, Node { name: "n1", address: "10.0.0.1", ..Node::default() })]);
         world
+    }
+
+    fn raise(&mut self, level: u16) {
+        let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE, ..Envelope::default() };
+        let raise = Command { envelope, payload: &level.to_le_bytes() };
+        assert_eq!(
+            self.machine.apply(&Stamp::default(), &raise, false, &mut Effects::default()),
+            Ok(Applied::Done)
+        );
     }
 
     fn command(&mut self, kind: u8, payload: &[u8]) -> (u16, Vec<u8>) {

@@ -8,9 +8,10 @@ use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_state::Table;
 
-use super::fields::{Fields, PutFields};
+use super::fields::Fields;
+use super::limits::Usage;
 use super::look::look;
-use super::ops::{self, NOT_DONE, Op, REFUSED, REPORTS, Verb};
+use super::ops::{self, NOT_DONE, Op, REFUSED, REPORTS, RESULTS_DROPPED, Verb};
 use super::records::{Id, Service};
 use super::refusals::stale;
 use super::rights::By;
@@ -28,9 +29,6 @@ pub(super) const STEPS: usize = 200;
 pub(super) fn work_of(steps: usize) -> usize {
     steps.saturating_sub(1) * (quorate_base::work::TURN / STEPS)
 }
-
-/// The maximum number of keys that one operation of a writing transaction may read.
-const TREE_MAX: usize = 1_000;
 
 /// An operation's error, in Consul's wording.
 pub(super) type Refusal = String;
@@ -107,12 +105,23 @@ pub(super) struct Work {
     /// The state before the command. It is not kept for a single operation on one key.
     before: Option<Arc<State>>,
     running: bool,
+    usage: Usage,
+    /// The last node whose services this command has touched.
+    touched: String,
 }
 
 impl Work {
     /// The create index of a record being written. `old` is that of the existing record.
     pub fn created(&self, old: Option<u64>) -> u64 {
         old.unwrap_or(if self.create > 0 { self.create } else { self.index })
+    }
+
+    /// Wakes the queries on each service of a node. Repeating that changes nothing, except in a restore, which varies the index.
+    pub fn touch_services(&mut self, node: &str) {
+        if self.touched != node || self.restored > 0 {
+            self.touched = node.into();
+            self.then(Step::Touch { node: node.into(), from: Vec::new() });
+        }
     }
 
     pub fn then(&mut self, step: Step) {
@@ -139,7 +148,7 @@ impl Catalog {
     /// Advances the index of the named node or service and wakes its queries.
     pub(super) fn touch_named(&mut self, tag: u8, name: &str) {
         let topic = topic_key(tag, name);
-        self.state.table_mut(Place::Topics).put(&topic, &self.work.index.to_le_bytes());
+        self.state.put(Place::Topics, &topic, &self.work.index.to_le_bytes());
         if tag == b's' && planted::is(Bug::UntoldService) {
             return;
         }
@@ -182,6 +191,7 @@ impl Catalog {
             errors,
             timers,
             running: true,
+            usage: Usage::at_level(at.level),
             ..Work::default()
         };
     }
@@ -195,10 +205,22 @@ impl Catalog {
         self.work.at = self.work.at.max(payload.len() - head.0.len());
         let mut left = STEPS;
         loop {
-            if !self.follow(&mut left) {
+            let mut fields = Fields(payload.get(self.work.at..).unwrap_or_default());
+            if !self.work.errors.is_empty() {
+                self.work.steps.clear(); // The rollback would undo them.
+            }
+            let budget = left;
+            let has_finished = self.follow(&mut left);
+            if reports
+                && !fields.0.is_empty()
+                && let Err(error) = self.work.usage.add_cascade(budget - left)
+            {
+                ops::put_error(&mut self.work.errors, self.work.nth - 1, &error);
+                break;
+            }
+            if !has_finished {
                 return Flow::Again;
             }
-            let mut fields = Fields(payload.get(self.work.at..).unwrap_or_default());
             if fields.0.is_empty() {
                 break;
             }
@@ -216,7 +238,9 @@ impl Catalog {
                 self.keep_before();
             }
             self.work.at = payload.len() - fields.0.len();
+            let steps = self.work.usage.steps(&self.work.found);
             let done = self.operate(&op, reports);
+            left = left.saturating_sub(1 + self.work.usage.steps(&self.work.found) - steps);
             let tells =
                 matches!(op, Op::Open(..) | Op::Query(..) | Op::Fire(_) | Op::Grant(..) | Op::Bootstrap(..));
             if !reports && !tells {
@@ -230,18 +254,17 @@ impl Catalog {
             match done {
                 Ok(true) => {}
                 Ok(false) => self.work.flags |= NOT_DONE,
-                Err(why) => {
-                    self.work.errors.extend_from_slice(&self.work.nth.to_le_bytes());
-                    self.work.errors.put_text(&why);
-                }
+                Err(error) => ops::put_error(&mut self.work.errors, self.work.nth, &error),
             }
             self.work.nth += 1;
-            left = left.saturating_sub(1);
         }
         effects.work = work_of(STEPS - left);
         if !self.work.errors.is_empty() {
             self.restore();
             self.work.flags = REFUSED;
+        } else if self.work.usage.has_dropped_results() {
+            self.work.found.clear();
+            self.work.flags |= RESULTS_DROPPED;
         }
         self.end(effects);
         let start = reply::begin(&mut effects.reply);
@@ -294,10 +317,27 @@ impl Catalog {
     }
 
     pub(super) fn operate(&mut self, op: &Op<'_>, reports: bool) -> Done {
+        self.state.write_error = None;
+        let done = self.execute(op, reports)?;
+        if let Some(error) = self.state.write_error {
+            return Err(error.to_string());
+        }
+        self.work.usage.check_results(&mut self.work.found)?;
+        Ok(done)
+    }
+
+    fn execute(&mut self, op: &Op<'_>, reports: bool) -> Done {
         let rights = self.state.rights(self.work.by)?;
         self.state.judge(&rights, op)?;
         if op.reads_only() {
-            return look(&self.state, &rights, op, TREE_MAX, &mut self.work.found).map(|()| true);
+            let Work { usage, found, errors, .. } = &mut self.work;
+            match *op {
+                // A failed transaction returns only its errors.
+                _ if !errors.is_empty() => look(&self.state, &rights, op, |_| {})?,
+                Op::Key(Verb::GetTree, prefix, _) => usage.read_tree(&self.state, &rights, prefix, found)?,
+                _ => look(&self.state, &rights, op, |result| result.write(found))?,
+            }
+            return Ok(true);
         }
         match *op {
             Op::Key(verb, key, entry) => self.on_key(verb, key, entry, reports),

@@ -4,6 +4,8 @@
 //! `rights`), so a revocation affects every later command in the log. A password change gives the user a new id, which
 //! invalidates the old tokens.
 
+mod limits;
+
 use std::collections::BTreeMap;
 
 use quorate_base::{Nanos, work};
@@ -15,7 +17,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Kv;
 use super::rights::Rights;
 use super::source::Phase;
-use super::store::META;
+use super::store::{META, table_key};
 use crate::Effects;
 use crate::reply::{self, Status};
 
@@ -255,7 +257,8 @@ impl Auth {
 
     /// Replaces all users and roles. Tokens stay valid if their user keeps the password. `secret` signs tokens, unless
     /// authentication was on already.
-    pub(super) fn replace(&mut self, all: Users, secret: [u8; 32]) {
+    pub(super) fn replace(&mut self, all: Users, secret: [u8; 32]) -> Result<(), Status> {
+        all.check_names()?;
         let mut former = std::mem::take(&mut self.users);
         for (name, hash, roles) in all.users {
             match former.remove(&name).filter(|user| user.hash == hash) {
@@ -268,6 +271,7 @@ impl Auth {
         self.settings =
             Settings { enabled: all.enabled, revision: all.revision.max(1), secret, ..self.settings };
         self.derive();
+        Ok(())
     }
 
     /// Decodes the auth records of a loaded table.
@@ -371,6 +375,7 @@ impl Kv {
         if self.source.phase != Phase::None && act.changes_users() {
             return Err(Status::UsersFrozen);
         }
+        act.check_size(&self.auth, self.level)?;
         let auth = &mut self.auth;
         let turns_on = matches!(act, Act::Enable { .. });
         let scope = act.scope(auth);
@@ -529,7 +534,7 @@ impl Kv {
                 rights.remove(&old_id);
                 if let Some(user) = users.get(&name) {
                     rights.insert(user.id, user.rights(roles));
-                    table.put(&key(tag::USER, &name), &archive!(user));
+                    table.put(table_key(&key(tag::USER, &name)), &archive!(user));
                 } else {
                     table.remove(&key(tag::USER, &name));
                 }
@@ -538,7 +543,7 @@ impl Kv {
                 for user in users.values().filter(|user| user.roles.contains(&name)) {
                     rights.insert(user.id, user.rights(roles));
                 }
-                table.put(&key(tag::ROLE, &name), &archive!(&roles[&name]));
+                table.put(table_key(&key(tag::ROLE, &name)), &archive!(&roles[&name]));
             }
             Scope::All => {
                 self.auth.derive();
@@ -557,10 +562,10 @@ impl Kv {
             table.remove(old);
         }
         for (name, user) in &auth.users {
-            table.put(&key(tag::USER, name), &archive!(user));
+            table.put(table_key(&key(tag::USER, name)), &archive!(user));
         }
         for (name, role) in &auth.roles {
-            table.put(&key(tag::ROLE, name), &archive!(role));
+            table.put(table_key(&key(tag::ROLE, name)), &archive!(role));
         }
         table.put(&[tag::SETTINGS], &archive!(&auth.settings));
     }

@@ -166,11 +166,17 @@ impl Kv {
         self.timers.set(lease, span(ttl_s), now);
     }
 
-    pub(super) fn copy_users(&mut self, users: Users, secret: [u8; 32], effects: &mut Effects) {
+    pub(super) fn copy_users(
+        &mut self,
+        users: Users,
+        secret: [u8; 32],
+        effects: &mut Effects,
+    ) -> Result<(), Status> {
         effects.work = work::TURN;
-        self.auth.replace(users, secret);
+        self.auth.replace(users, secret)?;
         self.keep_auth();
         self.send_watchers_to_history(effects);
+        Ok(())
     }
 }
 

@@ -5,6 +5,8 @@ use quorate_base::Nanos;
 use super::Kv;
 use super::auth::Users;
 use super::changes::Past;
+use super::ops::KEY_MAX;
+use crate::Status;
 
 /// The number of changes that `finish` frees in one step.
 const SLICE: usize = 10_000;
@@ -16,8 +18,12 @@ pub struct Import {
 
 impl Import {
     /// Adds a change. Changes must arrive in revision order.
-    pub fn change(&mut self, past: &Past<'_>) {
+    pub fn change(&mut self, past: &Past<'_>) -> Result<(), Status> {
+        if past.record.key.len() > KEY_MAX {
+            return Err(Status::KeyLength);
+        }
         self.kv.import(past);
+        Ok(())
     }
 
     /// Adds a lease, which starts with its full TTL.
@@ -26,8 +32,8 @@ impl Import {
     }
 
     /// `secret` is the key that signs tokens.
-    pub fn users(&mut self, users: Users, secret: [u8; 32]) {
-        self.kv.auth.replace(users, secret);
+    pub fn users(&mut self, users: Users, secret: [u8; 32]) -> Result<(), Status> {
+        self.kv.auth.replace(users, secret)
     }
 
     /// Completes the import. The store's revision becomes at least `revision`, and history below `compacted` is dropped.

@@ -192,7 +192,7 @@ impl Kv {
             self.store.tables[ATTACHED].remove(&attached(before, key));
         }
         if lease != 0 && !(before != 0 && planted::is(Bug::MissAttachment)) {
-            self.store.tables[ATTACHED].put(&attached(lease, key), &[]);
+            self.store.tables[ATTACHED].put(super::store::table_key(&attached(lease, key)), &[]);
         }
     }
 }

@@ -82,7 +82,7 @@ pub struct Maintenance {
 }
 
 /// The record's key in `META`.
-const TAG: &[u8] = b"L";
+const TAG: &[u8; 1] = b"L";
 /// The maximum number of alarms. Further ones are ignored.
 const ALARMS_MAX: usize = 1_000;
 

@@ -306,7 +306,7 @@ impl Realm for Kv {
 
     fn refuse(&mut self, command: &Command<'_>, effects: &mut Effects) {
         for _ in 0..command.envelope.refused {
-            reply::bare(&mut effects.reply, Status::DiskFull, self.store.revision);
+            reply::bare(&mut effects.reply, crate::refuse::status(command), self.store.revision);
         }
     }
 

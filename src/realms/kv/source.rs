@@ -22,8 +22,8 @@ pub const LEVEL: u16 = 3;
 pub const MOVE: u8 = 9;
 
 /// The keys of `Source` and `Comparison` in `META`.
-const SOURCE: &[u8] = b"S";
-const COMPARISON: &[u8] = b"V";
+const SOURCE: &[u8; 1] = b"S";
+const COMPARISON: &[u8; 1] = b"V";
 /// The number of differences that are kept.
 const DIFFERENCES_MAX: usize = 20;
 /// The largest write that is accepted while the way back is open: etcd's default limit, less room for the mover's guards.
@@ -312,7 +312,9 @@ impl Kv {
                 self.follow(at, after, &changes, complete, effects)?;
             }
             (Loading | Following | Fencing, Move::Leases(all)) => self.copy_leases(&all, at.ticks, effects),
-            (Loading | Following, Move::Users { users, secret }) => self.copy_users(users, secret, effects),
+            (Loading | Following, Move::Users { users, secret }) => {
+                self.copy_users(users, secret, effects)?
+            }
             (Following | Fencing | Leading | Returning, Move::Compact { revision }) => {
                 self.compact(revision)?
             }

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use quorate_base::planted::{self, Bug};
 use quorate_state::table;
 use quorate_state::trail::{Entry, Turn};
-use quorate_state::{Table, Trail};
+use quorate_state::{Table, TableKey, Trail};
 
 use super::ops::{KEY_MAX, RECORD, Record, within};
 
@@ -32,7 +32,12 @@ const FRONT: usize = 10;
 /// The change was a deletion.
 const DELETION: u16 = 1 << 15;
 
-const _: () = assert!(KEY_MAX <= table::KEY_MAX && KEY_MAX < DELETION as usize);
+const _: () = assert!(8 + KEY_MAX <= table::KEY_MAX && KEY_MAX < DELETION as usize);
+
+/// Converts a key, with or without a lease id before it.
+pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
+    TableKey::new(key).expect("a command's keys are checked before it runs")
+}
 
 /// If more keys than this were created or deleted since a revision, a count at that revision falls back to a scan.
 const TURNS_MAX: usize = 4_096;
@@ -299,7 +304,7 @@ impl Store {
         let change = self.trail.end();
         let trail = &mut self.trail;
         let (mut before, mut size, mut noted, mut was_deleted) = (None, 0, 0, false);
-        self.tables[KEYS].put_over(key, &mut self.record, |old, record| {
+        self.tables[KEYS].put_over(table_key(key), &mut self.record, |old, record| {
             let former = old.map(|old| opened(old).1).filter(Version::lives);
             let next = former.map_or((revision, 1), |former| (former.create(), former.version() + 1));
             let (create, version) = origin.unwrap_or(next);
@@ -344,8 +349,8 @@ impl Store {
         self.record.clear();
         self.record.extend_from_slice(&before.change.to_le_bytes());
         self.record.extend_from_slice(&head(revision, 0, 0, 0));
-        self.tables[KEYS].put(key, &self.record);
-        self.deleted.put(key, &[]);
+        self.tables[KEYS].put(table_key(key), &self.record);
+        self.deleted.put(table_key(key), &[]);
         Some(before)
     }
 
@@ -544,7 +549,7 @@ impl Store {
             }
             let newest = |record: &[u8]| opened(record).0 == number;
             if change.deletion && self.tables[KEYS].get(change.key).is_some_and(newest) {
-                deleted.put(change.key, &[]);
+                deleted.put(table_key(change.key), &[]);
             }
         }
         self.deleted = deleted;

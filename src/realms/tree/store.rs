@@ -62,6 +62,10 @@ pub struct Store {
 /// The budget of one turn, in records written: about half a millisecond. Other work is charged in proportion.
 const WRITES: usize = 400;
 
+fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
+    quorate_state::TableKey::new(key).expect("a path is checked before its znode is created")
+}
+
 /// Calls `f` with the key of a path, without touching the heap for ordinary paths.
 pub fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
     let mut near = [0; 256];
@@ -226,7 +230,7 @@ impl Store {
             let (known, old_acl) = (old.is_some(), old.map(Node::acl));
             self.remember(key);
             head.write(data, &mut self.record);
-            self.tables[NODES].put(key, &self.record);
+            self.tables[NODES].put(table_key(key), &self.record);
             if !known {
                 self.adopt(path, head.kind);
             }
@@ -244,7 +248,7 @@ impl Store {
         with_key(path, |key| {
             self.remember(key);
             head.write(data, &mut self.record);
-            let known = self.tables[NODES].put(key, &self.record);
+            let known = self.tables[NODES].put(table_key(key), &self.record);
             assert!(!known, "an insert found a node in its place");
         });
         self.adopt(path, head.kind);
@@ -256,7 +260,7 @@ impl Store {
         with_key(path, |key| {
             self.remember(key);
             head.write(data, &mut self.record);
-            let known = self.tables[NODES].put(key, &self.record);
+            let known = self.tables[NODES].put(table_key(key), &self.record);
             assert!(known, "a replacement found no node");
         });
     }
@@ -267,7 +271,7 @@ impl Store {
             self.remember(key);
             let old = self.tables[NODES].get(key).expect("the node is there");
             head.write(Node::new(old).data(), &mut self.record);
-            self.tables[NODES].put(key, &self.record);
+            self.tables[NODES].put(table_key(key), &self.record);
         });
     }
 
@@ -364,7 +368,7 @@ impl Store {
         let facts = |record: &[u8]| (Node::new(record).kind(), Node::new(record).acl());
         let new = self.tables[NODES].get(key).map(facts);
         match &old {
-            Some(old) => drop(self.tables[NODES].put(key, old)),
+            Some(old) => drop(self.tables[NODES].put(table_key(key), old)),
             None => drop(self.tables[NODES].remove(key)),
         }
         let old = old.as_deref().map(facts);

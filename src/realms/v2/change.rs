@@ -26,6 +26,13 @@ pub(super) fn is_sound(change: &Change<'_>) -> bool {
     is_sound && path.len() <= ops::PATH_MAX && !path.contains(&0)
 }
 
+// A key has at most 30 bytes besides the path: an expiry time, a generated name and a separator.
+const _: () = assert!(ops::PATH_MAX + 30 <= quorate_state::table::KEY_MAX);
+
+fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
+    quorate_state::TableKey::new(key).expect("`is_sound` has checked the path")
+}
+
 /// Checks the conditions `prevValue` and `prevIndex`.
 fn compare(change: &Change<'_>, node: &Node<'_>) -> Result<(), Refused> {
     let (index, value) = (change.old_index, change.old_value);
@@ -131,7 +138,7 @@ impl V2 {
         self.fresh(at, None, Shape::Dir, &[]).encode(&mut above);
         for key in steps(&path).filter(|step| step.len() < path.len()).map(key_of) {
             if !self.tables[NODES].contains(&key) {
-                self.tables[NODES].put(&key, &above);
+                self.tables[NODES].put(table_key(&key), &above);
             }
         }
         Ok(step)
@@ -186,10 +193,10 @@ impl V2 {
                 self.tables[ENDS].remove(&end_of(step.old_until, &key));
                 if until > 0 {
                     let end = end_of(until, &key);
-                    self.tables[ENDS].put(&end, &[]);
+                    self.tables[ENDS].put(table_key(&end), &[]);
                     self.proposed = end.min(std::mem::take(&mut self.proposed));
                 }
-                self.tables[NODES].put(&key, &node);
+                self.tables[NODES].put(table_key(&key), &node);
             }
             None => self.removing = Some(key),
         }

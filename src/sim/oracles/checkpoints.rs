@@ -52,7 +52,9 @@ impl Oracles {
         picture.iter_mut().for_each(|(_, age)| *age += 1);
         if let Some((picture, _)) = picture.take_if(|(_, age)| *age > PICTURE_AGE) {
             let mut read = Table::new();
-            picture.ascend(Bound::Unbounded).for_each(|(key, value)| _ = read.put(&key.to_vec(), value));
+            picture.ascend(Bound::Unbounded).for_each(|(key, value)| {
+                _ = read.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value)
+            });
             if read.digest() != picture.digest() {
                 return Err(format!("43: a picture of node {me} has changed since it was taken"));
             }

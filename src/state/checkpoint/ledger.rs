@@ -158,7 +158,11 @@ impl Ledger {
         let (piece, mut key) = (self.undo.pop().unwrap_or_default(), Vec::new());
         let mut rest = &piece[..];
         while let Some(value) = unpack(&mut rest, &mut key) {
-            _ = if value.is_empty() { self.index.remove(&key) } else { self.index.put(&key, value) };
+            _ = if value.is_empty() {
+                self.index.remove(&key)
+            } else {
+                self.index.put(crate::TableKey::in_index(&key), value)
+            };
         }
     }
 

@@ -205,7 +205,7 @@ impl Writing {
             }
         };
         if !value.is_empty() {
-            index.put_over(key, value, note);
+            index.put_over(crate::TableKey::in_index(key), value, note);
         } else if let Some(old) = index.get(key) {
             note(Some(old), value);
             index.remove(key);
@@ -213,7 +213,7 @@ impl Writing {
             return;
         }
         if !self.is_whole {
-            self.changes.put(key, value);
+            self.changes.put(crate::TableKey::in_index(key), value);
         }
     }
 

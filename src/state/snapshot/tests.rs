@@ -10,7 +10,7 @@ fn tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
             let key = rng.below(1 << 40).to_be_bytes();
             let long = if rng.chance(0.001) { 400_000 } else { 200 };
             table.put(
-                &key[..rng.between(3, 8) as usize],
+                crate::TableKey::new(&key[..rng.between(3, 8) as usize]).unwrap(),
                 &vec![rng.next_u64() as u8; rng.below(long) as usize],
             );
         }

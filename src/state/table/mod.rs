@@ -17,6 +17,7 @@ mod foresee;
 mod frozen;
 mod image;
 mod inner;
+mod key;
 mod leaf;
 mod load;
 mod page;
@@ -37,6 +38,7 @@ pub(crate) use foresee::{fetch, fetch_lines};
 pub use frozen::Frozen;
 pub(crate) use image::{Image, Unpacker};
 use inner::{Children, Inner, Node};
+pub use key::{KeyTooLong, TableKey};
 use leaf::Leaf;
 pub use leaf::{Away, Want, Wants};
 pub(crate) use load::Skeleton;
@@ -48,7 +50,7 @@ use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
 pub use wants::Span;
 
-/// The longest key, in bytes. Realms refuse longer ones before they get here.
+/// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
 /// The index of a checkpoint is a table, too. Its keys have two more bytes, which name the table.
 const STORED_KEY_MAX: usize = KEY_MAX + 2;
@@ -243,7 +245,8 @@ impl Table {
     }
 
     /// Writes a record. Returns true if it replaced one.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> bool {
+    pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
+        let TableKey(key) = key.into();
         let way = self.way_to(key);
         self.put_at(way, key, value)
     }
@@ -251,7 +254,7 @@ impl Table {
     /// Writes a record that `make` computes from the one that it replaces, if any, with a single look-up.
     pub fn put_over(
         &mut self,
-        key: &[u8],
+        TableKey(key): TableKey<'_>,
         value: &mut Vec<u8>,
         make: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
@@ -261,11 +264,6 @@ impl Table {
     }
 
     fn put_at(&mut self, way: Way, key: &[u8], value: &[u8]) -> bool {
-        assert!(
-            key.len() <= STORED_KEY_MAX,
-            "a key of {} bytes: realms refuse them above {KEY_MAX}",
-            key.len()
-        );
         let key_sum = hash64(key);
         let mut put = Put { key, value, key_sum, replaced: None, tray: &mut self.tray };
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {

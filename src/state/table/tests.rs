@@ -19,7 +19,7 @@ fn check(table: &Table, model: &Model) {
     assert!(down.eq(model.iter().rev().map(|(k, v)| (k.clone(), v.clone()))), "descending");
     let mut again = Table::new();
     model.iter().for_each(|(k, v)| {
-        again.put(k, v);
+        again.put(TableKey::new(k).unwrap(), v);
     });
     assert_eq!(table.digest(), again.digest(), "digest");
 }
@@ -83,7 +83,10 @@ fn a_table_does_what_a_btreemap_does() {
                         assert_eq!(table.remove(&key), model.remove(&key).is_some());
                     } else {
                         let value = value(&mut rng);
-                        assert_eq!(table.put(&key, &value), model.insert(key, value).is_some());
+                        assert_eq!(
+                            table.put(TableKey::new(&key).unwrap(), &value),
+                            model.insert(key, value).is_some()
+                        );
                     }
                 }
             }
@@ -126,7 +129,7 @@ fn a_frozen_view_ignores_later_writes() {
                 assert_eq!(table.remove(&key), model.remove(&key).is_some());
             } else {
                 let value = value(&mut rng);
-                table.put(&key, &value);
+                table.put(TableKey::new(&key).unwrap(), &value);
                 model.insert(key, value);
             }
             if step % 4_000 == 3_000 {
@@ -165,7 +168,7 @@ fn a_record_derived_from_its_predecessor_is_placed_as_a_put_would_place_it() {
             // shares the page.
             let add = if rng.chance(0.7) { vec![step as u8; 20] } else { value(&mut rng) };
             let mut seen = None;
-            table.put_over(&key, &mut record, |before, record| {
+            table.put_over(TableKey::new(&key).unwrap(), &mut record, |before, record| {
                 seen = before.map(<[u8]>::to_vec);
                 record.clear();
                 record.extend_from_slice(&add);
@@ -250,7 +253,7 @@ fn sorted_records_load_into_the_same_table() {
         let (mut table, mut model) = (Table::new(), Model::new());
         for _ in 0..size {
             let (key, value) = (key(&mut rng, 100_000), value(&mut rng));
-            table.put(&key, &value);
+            table.put(TableKey::new(&key).unwrap(), &value);
             model.insert(key, value);
         }
         let mut builder = Builder::new();
@@ -262,7 +265,7 @@ fn sorted_records_load_into_the_same_table() {
         check(&loaded, &model);
         for _ in 0..2_000 {
             let (key, value) = (key(&mut rng, 100_000), value(&mut rng));
-            loaded.put(&key, &value);
+            loaded.put(TableKey::new(&key).unwrap(), &value);
             model.insert(key, value);
         }
         check(&loaded, &model);
@@ -278,7 +281,7 @@ proptest! {
     fn keys_compare_like_bytes(records in prop::collection::btree_map("[ab\0]{0,6}", any::<u8>(), 1..60), probe in "[ab\0]{0,6}") {
         let mut table = Table::new();
         for (key, value) in &records {
-            table.put(key.as_bytes(), &[*value]);
+            table.put(TableKey::new(key.as_bytes()).unwrap(), &[*value]);
         }
         for (key, _) in table.ascend(Bound::Unbounded) {
             let whole = key.to_vec();

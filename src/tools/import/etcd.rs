@@ -188,7 +188,9 @@ fn take_in<S: Source>(
             last = last.max(change.revision.main);
             if !change.key.is_empty() {
                 secret.take(change.key, change.value);
-                import.change(&snapshot::past(&change));
+                import
+                    .change(&snapshot::past(&change))
+                    .map_err(|_| Error::TooLong(format!("the key of revision {}", change.revision.main)))?;
                 found.changes += 1;
             }
         }
@@ -197,7 +199,7 @@ fn take_in<S: Source>(
     if planted::is(Bug::RandomImportSecret) {
         secret.take(b"", &drive::random().to_le_bytes());
     }
-    import.users(users, secret.finish());
+    import.users(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
     let compacted = if bump > 0 { last + bump } else { snapshot::compacted(database)? };
     Ok((import.finish(last + bump, compacted), found))
 }

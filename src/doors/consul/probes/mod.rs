@@ -47,6 +47,8 @@ const REVIEW: Nanos = Nanos(60_000_000_000);
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of checks handled in one turn, and of results in one command.
 const SLICE: usize = 500;
+/// This many results fit into a command, even with the longest names and outputs.
+const RESULTS_PER_COMMAND: usize = 100;
 /// The maximum number of alias checks evaluated in one turn. Each reads all checks of its target.
 const ALIASES_PER_TURN: usize = 32;
 
@@ -328,7 +330,7 @@ impl Maintainer {
     }
 
     fn write<S>(&mut self, updates: Vec<(Key, String, String)>, crowd: &mut impl Crowd<S>) {
-        for updates in updates.chunks(SLICE) {
+        for updates in updates.chunks(RESULTS_PER_COMMAND) {
             self.submitted += 1;
             let mut ops = Ops::new([0; 16], None);
             for (key, status, output) in updates {

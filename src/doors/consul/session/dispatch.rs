@@ -9,7 +9,7 @@ use quorate_door::watch::UNREAD_MAX;
 use quorate_door::{Cx, Level};
 use quorate_realms::catalog::rules::On;
 use quorate_realms::catalog::{LEVEL, NO_TOKEN, STATE, State, WATCHED, ops};
-use quorate_state::RealmId;
+use quorate_state::{PAYLOAD_MAX, RealmId};
 use quorate_wire::chunks::put_chunk;
 
 use super::{Pending, Session};
@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::lane::Lane;
 use crate::lists::SLICE_WORK;
 use crate::long::{LongResponse, SLOW_READER_TIMEOUT};
-use crate::ops::{Ops, Plan, WriteResult, write};
+use crate::ops::{Applied, Ops, Plan, WriteResult, write};
 use crate::progress::{Progress, ReadResult};
 use crate::records::parse_uuid;
 use crate::refusal::{NO_LEADER, Refused};
@@ -75,7 +75,10 @@ impl Session {
             Action::Change(_) | Action::Refresh(_) | Action::Restore => {
                 self.read_state(cx, request, Level::Linearizable);
             }
-            _ if self.guard != Guard::Off && !is_free => self.read_state(cx, request, Level::Local),
+            _ if self.guard != Guard::Off && !is_free => {
+                let level = if request.is_retry { Level::Linearizable } else { Level::Local };
+                self.read_state(cx, request, level);
+            }
             // Events compile regular expressions. The read moves that work into a part of the turn that has a budget.
             _ if request.route.right.0 == On::Event => self.read_state(cx, request, Level::Local),
             _ => self.run_handler(lane, cx, request, None),
@@ -113,9 +116,21 @@ impl Session {
         request: Box<Request>,
         planned: &Ops,
         plan: WriteResult,
+        state: Option<&Arc<State>>,
     ) {
-        match plan {
+        match planned.check_size(PAYLOAD_MAX).and(plan) {
             Ok(Plan::Commit(finish)) => {
+                let denials = state.map(|state| state.denials(&planned.payload)).unwrap_or_default();
+                if !denials.is_empty() {
+                    // The permission may have just been granted through another node.
+                    if !request.is_retry {
+                        return self.retry_linearizable(cx, request);
+                    }
+                    let (applied, mut reply) =
+                        (Applied { done: true, body: &denials, refused: true }, Reply::default());
+                    let result = finish(&request, &applied, &mut reply).map(|()| Progress::Done);
+                    return self.finish(lane, cx, request, reply, result);
+                }
                 cx.write(&write(ops::WRITE), 0, |out| out.extend_from_slice(&planned.payload));
                 self.pending = Pending::Outcome(request, finish);
             }
@@ -183,21 +198,27 @@ impl Session {
             }
             (Action::Write(plan), _) => {
                 let planned = plan(&request, &context, &mut ops);
-                self.write(lane, cx, request, &ops, planned);
+                self.write(lane, cx, request, &ops, planned, state);
             }
             (Action::Change(plan), Some(state)) => {
                 let planned = plan(&request, &context, state, &mut ops);
-                self.write(lane, cx, request, &ops, planned);
+                self.write(lane, cx, request, &ops, planned, Some(state));
             }
             (Action::Refresh(plan), Some(state)) => {
                 let planned = plan(&request, &context, state, &mut ops);
                 if !request.is_retry && !matches!(planned, Ok(Plan::Touch(_))) {
                     return self.retry_linearizable(cx, request);
                 }
-                self.write(lane, cx, request, &ops, planned);
+                self.write(lane, cx, request, &ops, planned, Some(state));
             }
             (Action::Renew, _) => match request.name("Missing session").map(parse_uuid) {
                 Ok(Some(id)) => {
+                    // Renewing a session needs the same permission as destroying it.
+                    match state.map(|state| state.judge(&context.rights, &ops::Op::End(id))) {
+                        Some(Err(_)) if !request.is_retry => return self.retry_linearizable(cx, request),
+                        Some(Err(error)) => return self.refuse(cx, &Refused::new(403, error)),
+                        _ => {}
+                    }
                     let by = context.by;
                     lane.renewals.push(cx.conn, by, id);
                     self.pending = Pending::Renewal(request);

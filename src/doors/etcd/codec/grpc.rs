@@ -126,7 +126,7 @@ impl From<Status> for Refusal {
             Status::LeaseNotFound => LEASE_NOT_FOUND,
             Status::LeaseExists => LEASE_EXISTS,
             Status::LeaseTooLong => LEASE_TOO_LONG,
-            Status::RangeTooLarge => TOO_LARGE,
+            Status::RangeTooLarge | Status::TooLarge => TOO_LARGE,
             Status::AuthOff => AUTH_OFF,
             Status::AuthFailed => AUTH_FAILED,
             Status::BadAuth => BAD_AUTH,

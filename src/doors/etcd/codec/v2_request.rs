@@ -4,6 +4,9 @@ use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, Which, flag};
 
 use crate::codec::v2_response::V2Error;
 
+/// A write creates the missing ancestors of its path, and each stores its own whole path.
+const DEPTH_MAX: usize = 64;
+
 /// A parsed key request.
 pub enum KeyRequest {
     /// A write. With `is_terse`, the response omits the node.
@@ -76,10 +79,10 @@ fn clean(path: &str) -> Result<Vec<u8>, V2Error> {
         }
     }
     let path: Vec<u8> = names.iter().flat_map(|name| [&b"/"[..], name].concat()).collect();
-    if path.len() > PATH_MAX || path.contains(&0) {
+    if path.len() > PATH_MAX || names.len() > DEPTH_MAX || path.contains(&0) {
         return Err(V2Error::new(
             210,
-            format!("a path must not exceed {PATH_MAX} bytes or contain a zero byte"),
+            format!("a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte"),
         ));
     }
     Ok(path)

@@ -7,7 +7,7 @@ use quorate_wire::chunks::{Chunk, take_chunk};
 use super::*;
 
 /// Keys `k/00000` and up, each of 300 bytes.
-fn fill(world: &mut World, keys: usize) {
+pub(super) fn fill(world: &mut World, keys: usize) {
     let conn = connect(world, 100);
     let value = "eHh4".repeat(100);
     let all: Vec<usize> = (0..keys).collect();
@@ -19,7 +19,7 @@ fn fill(world: &mut World, keys: usize) {
 }
 
 /// Runs enough turns to finish a long list, which may produce no output for several turns.
-fn run(world: &mut World) {
+pub(super) fn run(world: &mut World) {
     for _ in 0..100 {
         world.turn();
         world.apply();
@@ -27,7 +27,7 @@ fn run(world: &mut World) {
 }
 
 /// Head and body of a response, whether it came in chunks or not.
-fn unchunked(response: &[u8]) -> (String, Vec<u8>) {
+pub(super) fn unchunked(response: &[u8]) -> (String, Vec<u8>) {
     let at = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a whole head") + 4;
     let head = String::from_utf8(response[..at].into()).unwrap();
     if head.contains("Content-Length") {

@@ -14,6 +14,7 @@ mod agent;
 mod archive;
 mod bad;
 pub mod dns;
+mod limits;
 mod lists;
 mod probes;
 mod rest;

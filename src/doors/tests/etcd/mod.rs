@@ -2,6 +2,7 @@
 
 mod bad;
 mod crowd;
+mod limits;
 mod locks;
 mod status;
 mod talks;

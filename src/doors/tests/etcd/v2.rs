@@ -152,3 +152,14 @@ fn the_v2_api_is_off_by_default() {
     let conn = w.connect_to(0, CALLS);
     assert_eq!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v"), (404, "".into(), "404 page not found".into()));
 }
+
+/// Each ancestor becomes a record with its whole path, so 8,000 levels would store 64 MB.
+#[test]
+fn a_very_deep_path_is_rejected() {
+    let mut w = world();
+    let conn = w.connect_to(0, CALLS);
+    for (levels, status) in [(64, 201), (65, 400)] {
+        let line = format!("PUT /v2/keys{}", format!("/{levels}").repeat(levels));
+        assert_eq!(ask(&mut w, conn, &line, "value=1").0, status);
+    }
+}

@@ -17,7 +17,7 @@ fn kv_with(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, leased: &[Vec<
     let roles =
         vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
     let users = vec![user("root", "root"), user("ann", "writer")];
-    kv.auth.replace(ops::Users { enabled: true, revision: 1, users, roles }, [1; 32]);
+    kv.auth.replace(ops::Users { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
     kv
 }
 

@@ -103,7 +103,7 @@ impl Node {
 
     pub fn put(&mut self, table: usize, key: Vec<u8>, value: Vec<u8>) {
         self.index += 1;
-        self.state.tables[table].put(&key, &value);
+        self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &value);
         self.models[table].insert(key, value);
     }
 
@@ -117,7 +117,7 @@ impl Node {
             let value = vec![self.rng.below(8) as u8; length];
             if self.rng.chance(0.02) {
                 let view = self.state.tables[table].view();
-                self.state.tables[table].put(&key, &[1; 3000]);
+                self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &[1; 3000]);
                 self.state.tables[table].roll_back(&view);
             } else if self.rng.chance(removes) {
                 self.index += 1;

@@ -1,0 +1,84 @@
+//! Small requests that ask for large commands, keys or responses.
+
+use quorate_doors::consul::Config;
+use quorate_doors::consul::rights::Guard;
+use quorate_doors::consul::secrets::Secrets;
+use serde_json::{Value, json};
+
+use super::lists::{fill, run, unchunked};
+use super::*;
+
+#[test]
+fn a_registration_that_expands_beyond_a_command_is_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let checks = vec![json!({"Name": "c"}); 600];
+    let body = json!({"Node": "n".repeat(4000), "Address": "10.0.0.1", "Checks": checks});
+    world.logged.clear();
+    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 413);
+    assert!(world.logged.is_empty());
+}
+
+#[test]
+fn a_query_name_that_no_table_can_hold_is_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let body = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
+    assert_ne!(ask(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
+    assert_eq!(ask(&mut world, conn, "GET /v1/query", "").1, "[]");
+}
+
+/// Every member copies a session's record for each renewal.
+#[test]
+fn a_huge_session_is_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let body = json!({"Name": "s".repeat(100_000)});
+    assert_eq!(ask(&mut world, conn, "PUT /v1/session/create", &body.to_string()).0, 413);
+}
+
+#[test]
+fn a_read_only_transaction_is_built_as_the_client_reads() {
+    let mut world = world();
+    fill(&mut world, 1000);
+    let conn = connect(&mut world, 1);
+    let mut ops = vec![json!({"KV": {"Verb": "get-tree", "Key": "k/"}}); 5];
+    ops.insert(2, json!({"KV": {"Verb": "get", "Key": "k/00007"}}));
+    let body = json!(ops).to_string();
+    world.net.stuck.push(conn);
+    world.bytes(
+        conn,
+        format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
+    run(&mut world);
+    assert!(world.net.sending[&conn].len() < 256 << 10);
+    world.net.stuck.clear();
+    for _ in 0..20 {
+        world.now.0 += 1000;
+        run(&mut world);
+    }
+    let response: Value = serde_json::from_slice(&unchunked(&world.take_bytes(conn)).1).unwrap();
+    let keys = response["Results"].as_array().unwrap().iter().map(|row| row["KV"]["Key"].as_str().unwrap());
+    let expected = (0..2000).chain([7]).chain(0..3000).map(|n| format!("k/{:05}", n % 1000));
+    assert!(keys.eq(expected));
+}
+
+#[test]
+fn a_denied_write_does_not_enter_the_log() {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let conn = connect(&mut world, 1);
+    world.logged.clear();
+    for (request, body, expected) in [
+        ("PUT /v1/txn", r#"[{"KV":{"Verb":"get-tree"}},{"KV":{"Verb":"set","Key":"a"}}]"#, 409),
+        ("PUT /v1/kv/a", "value", 403),
+        ("DELETE /v1/kv/?recurse", "", 403),
+        ("PUT /v1/catalog/register", r#"{"Node":"new","Address":"10.0.0.9"}"#, 403),
+        ("PUT /v1/agent/service/register", r#"{"Name":"web"}"#, 403),
+        ("PUT /v1/session/create", "{}", 403),
+    ] {
+        let (status, text, _) = ask(&mut world, conn, request, body);
+        assert!(status == expected && text.contains("Permission denied"), "{request}: {status} {text}");
+        assert!(world.logged.is_empty(), "{request}");
+    }
+}

@@ -1,0 +1,34 @@
+//! Requests at the largest sizes that the wire allows.
+
+use quorate_wire::protobuf::{put_bytes, put_message, put_number};
+
+use super::{Client, world};
+
+const TOO_LARGE: (u8, &str) = (3, "etcdserver: request is too large");
+
+#[test]
+fn a_request_that_no_batch_can_hold_is_rejected() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 1);
+    for (path, field) in [("/etcdserverpb.Auth/RoleRevokePermission", 2), ("/etcdserverpb.KV/DeleteRange", 2)]
+    {
+        let mut message = Vec::new();
+        put_bytes(&mut message, 1, b"a");
+        put_bytes(&mut message, field, &vec![b'x'; (2 << 20) - 16]);
+        let (_, code, text) = client.call(&mut world, path, &message);
+        assert_eq!((code, &text[..]), TOO_LARGE, "{path}");
+    }
+}
+
+#[test]
+fn a_name_that_no_table_can_hold_is_rejected() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 1);
+    for method in ["UserAdd", "RoleAdd"] {
+        let mut message = Vec::new();
+        put_bytes(&mut message, 1, &[b'x'; 33_000]);
+        put_message(&mut message, 3, |out| put_number(out, 1, 1));
+        let (_, code, text) = client.call(&mut world, &format!("/etcdserverpb.Auth/{method}"), &message);
+        assert_eq!((code, &text[..]), TOO_LARGE, "{method}");
+    }
+}
