@@ -68,9 +68,12 @@ pub async fn run(hub: &Hub) {
 
 /// Applies etcd's events until the watch fails.
 async fn watch(hub: &Hub, member: usize) -> Result<()> {
-    let (revision, _) = (hub.commit(&Move::Look).await?.revision, hub.revision(member).await?);
+    // etcd may have been restored from a backup since the last watch.
+    hub.work.borrow_mut().doubts += 1;
+    let (revision, _) = (hub.commit(&Move::Doubt).await?.revision, hub.revision(member).await?);
     // The position of the last proposed command: a complete revision, and the number of changes beyond it.
     let mut after = (revision, hub.source().partial);
+    hub.work.borrow_mut().resumed_at = revision + u64::from(after.1 > 0);
     let (call, applied) = (hub.watch(member, (&[0], &[0]), revision + 1), after.1);
     // The revision and the number of the next event, if it continues a revision.
     let (mut batch, mut next, mut complete) = (Batch::default(), (revision + 1, 0), revision);

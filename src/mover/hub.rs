@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::desk::Desk;
 use crate::links::Links;
 use crate::old::Member;
+use crate::proof::Contact;
 use crate::relay::Barrier;
 use crate::snapshot::Spool;
 
@@ -67,6 +68,10 @@ pub struct Work {
     pub settled: (u64, u64),
     /// Counts the events after which a proof has to be made anew.
     pub doubts: u64,
+    /// The contacts during which this mover has made its last proof.
+    pub proven: Vec<Contact>,
+    /// The last revision of which the copy had any change when the watch began.
+    pub resumed_at: u64,
     /// etcd's alarms that are not this mover's.
     pub alarms: Vec<String>,
 }

@@ -115,6 +115,11 @@ impl Links {
         self.all.get(&self.servers[server].2?)
     }
 
+    /// The id of the server's shared connection. No later connection has the same id.
+    pub fn shared_id(&self, server: usize) -> Option<LinkId> {
+        self.servers[server].2.filter(|id| self.all.contains_key(id))
+    }
+
     /// Whether the server's shared connection is established.
     pub fn is_ready(&self, server: usize) -> bool {
         self.shared(server).is_some_and(|link| link.is_ready)

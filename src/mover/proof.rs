@@ -1,4 +1,7 @@
 //! Proves that both systems hold the same history, by etcd's own hash.
+//!
+//! A restored etcd can have the same cluster id and the same revisions with other contents. A restore ends all connections, so
+//! a proof is valid only as long as the connections that existed when it began.
 
 use quorate_base::Nanos;
 use quorate_bolt::HashKv;
@@ -8,6 +11,7 @@ use quorate_realms::kv::source::Move;
 use quorate_wire::protobuf::{number_in, put_number};
 
 use crate::hub::{Hub, Result, all, ms};
+use crate::links::LinkId;
 use crate::old::{RANGE, message, probe, revision_in};
 
 /// The time between two proofs, and the age up to which one counts.
@@ -23,6 +27,32 @@ pub struct Hash {
     pub compacted: u64,
 }
 
+/// An uninterrupted contact with one etcd member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// Changes whenever the watch or the feed starts again.
+    doubts: u64,
+    pub link: LinkId,
+}
+
+/// `None` unless the member is connected and the watch or the feed is running.
+fn contact(hub: &Hub, member: usize) -> Option<Contact> {
+    let work = hub.work.borrow();
+    let link = hub.links.borrow().shared_id(member)?;
+    (work.watching.is_some() || work.fed.is_some()).then_some(Contact { doubts: work.doubts, link })
+}
+
+/// The current contact with this member, if the hashes were equal during it.
+pub fn proven(hub: &Hub, member: usize) -> Option<Contact> {
+    let is_equal = hub.source().proof.as_ref().is_some_and(|proof| proof.failure.is_none());
+    contact(hub, member).filter(|contact| is_equal && hub.work.borrow().proven.contains(contact))
+}
+
+/// Whether the member that a switch or a return would use has no valid proof.
+pub fn is_missing(hub: &Hub) -> bool {
+    hub.best().is_ok_and(|member| proven(hub, member).is_none())
+}
+
 /// A member's hash at this revision, or at its current one if it is 0.
 pub async fn ask(hub: &Hub, member: usize, revision: u64) -> Result<Hash> {
     hub.revision(member).await?; // The member catches up.
@@ -36,14 +66,14 @@ pub async fn ask(hub: &Hub, member: usize, revision: u64) -> Result<Hash> {
     })
 }
 
-/// Makes a proof whenever there is none, or the last one is old.
+/// Makes a proof whenever there is no valid one, or the last one is old.
 pub async fn run(hub: &Hub) {
     hub.repeat("the proof", ms(50), async || {
         let is_due = hub.source().proof.as_ref().is_none_or(|proof| {
-            proof.failure.is_none() && hub.wall_ms.get().abs_diff(proof.wall_ms) >= EVERY_MS
+            proof.failure.is_none()
+                && (is_missing(hub) || hub.wall_ms.get().abs_diff(proof.wall_ms) >= EVERY_MS)
         });
-        let has_revision = hub.source().follows() || hub.work.borrow().fed.is_some();
-        if is_due && has_revision {
+        if is_due && hub.best().is_ok_and(|member| contact(hub, member).is_some()) {
             let begin = hub.now();
             let result = prove(hub).await;
             // A hash is expensive for etcd, so a failed attempt is not repeated at once.
@@ -67,14 +97,18 @@ async fn has_compacted_to(hub: &Hub, member: usize, revision: u64) -> Result<boo
 async fn prove(hub: &Hub) -> Result<()> {
     let member = hub.best()?;
     let doubts = hub.work.borrow().doubts;
+    let members: Vec<usize> = hub.usable().collect();
+    let contacts = members.iter().filter_map(|member| contact(hub, *member)).collect();
     let picture = hub.picture().await?;
     let compacted = picture.compacted();
     let revision = hub.work.borrow().fed.unwrap_or(u64::MAX).min(picture.revision());
+    if revision < hub.work.borrow().resumed_at {
+        return Ok(()); // The hash would omit changes that an earlier watch has delivered.
+    }
     if revision < compacted || !has_compacted_to(hub, member, compacted).await? {
         return Ok(()); // The follower has yet to repeat a compaction.
     }
     // For the compaction revision itself, etcd returns the hash that it stored during that compaction.
-    let members: Vec<usize> = hub.usable().collect();
     let asked =
         members.iter().map(|member| ask(hub, *member, if revision == compacted { 0 } else { revision }));
     let theirs = all(asked).await.into_iter().collect::<Result<Vec<Hash>>>()?;
@@ -98,8 +132,10 @@ async fn prove(hub: &Hub) -> Result<()> {
     if let Some(why) = &failure {
         tracing::error!("move: the proof has failed: {why}");
     }
-    if hub.work.borrow().doubts == doubts {
+    // A copy that differs can make the watch fail again and again. That must not hide the difference.
+    if hub.work.borrow().doubts == doubts || failure.is_some() && hub.source().follows() {
         hub.commit(&Move::Proved { revision, failure }).await?;
+        hub.work.borrow_mut().proven = contacts;
     }
     Ok(())
 }

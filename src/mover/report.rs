@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::desk::Order;
 use crate::hub::{Hub, ms};
 use crate::old::SEAL_USER;
-use crate::proof::AGE_MAX_MS;
+use crate::proof::{self, AGE_MAX_MS};
 
 /// The greatest lag at which the status is green, and at which a switch or a return begins.
 const LAG_MAX: Nanos = ms(1000);
@@ -61,6 +61,9 @@ pub fn obstacles(hub: &Hub, order: Order) -> Vec<Obstacle> {
             }
             None if hub.wall_ms.get().abs_diff(proof.wall_ms) > AGE_MAX_MS => {
                 add(true, "the last proof is too old")
+            }
+            None if proof::is_missing(hub) => {
+                add(true, "there is no proof yet since the last reconnect to etcd")
             }
             None => {}
         },
@@ -191,7 +194,8 @@ fn report(hub: &Hub) -> Value {
         source.closed.is_some() || source.proof.as_ref().is_some_and(|proof| proof.failure.is_some());
     let is_well = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
         && lag.is_some_and(|lag| lag < LAG_MAX)
-        && hub.best().is_ok();
+        && hub.best().is_ok()
+        && (view.leads.is_none() || !proof::is_missing(hub));
     let theirs =
         hub.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
     let behind = match source.follows() {

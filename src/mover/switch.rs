@@ -6,7 +6,7 @@ use quorate_realms::kv::source::Move;
 
 use crate::desk::Order;
 use crate::hub::{Hub, Result, ms};
-use crate::{fence, follow, leases, report};
+use crate::{fence, follow, leases, proof, report};
 
 /// How long an order waits for obstacles that pass by themselves.
 const PREPARATION_MAX: Nanos = ms(30_000);
@@ -15,6 +15,9 @@ const BRAKE_AFTER: Nanos = ms(1000);
 const BRAKE: Nanos = ms(500);
 /// With a larger backlog of revisions, braking ends at once if it is hopeless. One hold says too little about a smaller one.
 const BACKLOG_SMALL: u64 = 20_000;
+
+const UNPROVEN: &str =
+    "the proof has failed meanwhile, or a connection to etcd was lost; try again after the next proof";
 
 /// Runs one step and reports its duration.
 async fn step<T>(hub: &Hub, what: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
@@ -122,6 +125,7 @@ pub async fn switch(hub: &Hub, order: Order) -> Result<Nanos> {
 }
 
 async fn take_over(hub: &Hub, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
+    let contact = proof::proven(hub, member).ok_or(UNPROVEN)?;
     let seals = is_real && !hub.view().has_users;
     if seals {
         step(hub, "preparing the seal", fence::prepare_seal(hub, member)).await?;
@@ -164,11 +168,15 @@ async fn take_over(hub: &Hub, member: usize, is_real: bool, pause_max: Nanos) ->
             }
         })
         .await?;
-        if hub.source().proof.as_ref().is_none_or(|proof| proof.failure.is_some()) {
-            return Err("the proof has failed meanwhile".into());
+        if proof::proven(hub, member) != Some(contact) {
+            return Err(UNPROVEN.into());
         }
         if seals {
             step(hub, "sealing etcd", fence::seal(hub, member)).await?;
+            // The seal may end the watch, which is no longer needed.
+            if hub.links.borrow().shared_id(member) != Some(contact.link) {
+                return Err(UNPROVEN.into());
+            }
         }
         let last = if is_real { Move::Lead { revision } } else { Move::Look };
         step(hub, "taking over", hub.commit(&last)).await.map(drop)
@@ -191,7 +199,7 @@ pub async fn back(hub: &Hub, pause_max: Nanos) -> Result<Nanos> {
         .await?;
         step(hub, &format!("handing over at revision {revision}"), async {
             let is_same = hub.revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
-            if !is_same || hub.source().proof.as_ref().is_none_or(|proof| proof.failure.is_some()) {
+            if !is_same || proof::proven(hub, member).is_none() {
                 return Err("etcd's data is in doubt; try again after the next proof".into());
             }
             hub.commit(&Move::HandBack { revision }).await.map(drop)

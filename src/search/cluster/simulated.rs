@@ -25,7 +25,7 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{Asked, Desk, DirKey, Secrets};
 use quorate_realms::Machine;
 use quorate_sim::atlas::Atlas;
-use quorate_sim::disk::VirtualDisk;
+use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::machine::{CLUSTER, VirtualPorts, with_event};
 use quorate_sim::net::{NetNews, NetWork, VirtualNet, address, caller};
 
@@ -355,6 +355,19 @@ impl Simulated {
             self.net.set_cut(NodeId(id), NodeId(other), is_cut);
             self.net.set_cut(NodeId(other), NodeId(id), is_cut);
         }
+    }
+
+    pub fn back_up(&self) -> Vec<disk::Copy> {
+        self.nodes.iter().map(|node| node.disk.copy()).collect()
+    }
+
+    /// Stops all nodes, and starts them with the disks of the backup.
+    pub fn restore(&mut self, backup: Vec<disk::Copy>) -> Result<(), String> {
+        for (id, copy) in (1..).zip(backup) {
+            self.kill(id);
+            self.node(id).disk.put_back(copy);
+        }
+        (1..=FOUNDERS).try_for_each(|id| self.start(id))
     }
 
     pub fn exchange(&self, id: u8) -> Option<Arc<Exchange>> {

@@ -77,7 +77,7 @@ fn message(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-fn put(key: &str, value: &[u8], lease: u64) -> Vec<u8> {
+pub fn put(key: &str, value: &[u8], lease: u64) -> Vec<u8> {
     message(|out| {
         put_bytes(out, 1, key.as_bytes());
         put_bytes(out, 2, value);

@@ -3,6 +3,7 @@
 mod clients;
 mod movers;
 mod oracle;
+mod restore;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -204,11 +205,11 @@ impl<'a> World<'a> {
         }
         let nodes: Vec<u8> = (1..=FOUNDERS).collect();
         let digests = self.sides[NEW].digests(&nodes)?;
-        if digests.iter().all(|digest| *digest == digests[0]) {
-            Ok(())
-        } else {
-            Err("the members' digests differ".into())
+        if digests.iter().any(|digest| *digest != digests[0]) {
+            return Err("the members' digests differ".into());
         }
+        let outage = *self.rng.pick(&restore::Outage::ALL);
+        self.restore_old(outage)
     }
 
     /// Repeats an order until the goal is reached.
