@@ -38,10 +38,11 @@ fn run(command: &str, dir: &Path, more: &[&str]) -> (bool, String) {
     (!ended.success(), std::fs::read_to_string(out).unwrap())
 }
 
-/// The length and hash of every file except the lock.
+/// The length and hash of every file except the lock and the admin token.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
-    let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock"));
+    let files =
+        files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
     files
         .map(|path| (path.clone(), std::fs::read(path).unwrap()))
         .map(|(p, b)| (p, (b.len(), sum::hash128(&b))))

@@ -250,66 +250,30 @@ fn slow_connections_do_not_delay_probes() {
     }
 }
 
-/// Status code and body, over an unencrypted connection.
-fn plainly(at: SocketAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
-    let mut stream = TcpStream::connect(at).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let length = body.len();
-    write!(stream, "{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
-        .ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    let answer = String::from_utf8_lossy(&answer); // A snapshot is not text.
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
-}
-
-/// All callers that reach the port may read data, until etcd's users are enabled. Then only those named in the configuration may.
+/// Regression: every process on loopback could operate the node, and fetch a snapshot with protected znodes.
 #[test]
-fn protected_data_is_readable_only_by_configured_identities() {
+fn without_configured_rights_data_and_changes_need_the_admin_token() {
     let scratch = scratch();
-    let etcd = free_port();
-    let (door, data) =
-        (etcd.to_string(), ["GET /data/keys", "GET /connections", "POST /snapshot", "GET /snapshot"]);
-    let asked = |node: &Server| {
-        data.map(|call| {
-            let (method, path) = call.split_once(' ').unwrap();
-            within(PATIENCE, || plainly(node.admin, method, path, "")).unwrap_or_else(|| panic!("{call}"))
-        })
-    };
-    let started = |more: &[&str]| {
-        let node = Server::start(scratch.path(), &[&["--zk", "off", "--etcd", &door], more].concat());
-        within(PATIENCE, || TcpStream::connect(node.admin).ok()).expect("the node listens");
-        node
-    };
-    {
-        let node = started(&[]);
-        within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
-            .expect("the node is ready");
-        assert!(asked(&node).iter().all(|(code, _)| *code != 403), "it has no users");
-        for (path, body) in [
-            ("user/add", r#"{"name":"root","password":"secret"}"#),
-            ("role/add", r#"{"name":"root"}"#),
-            ("user/grant", r#"{"user":"root","role":"root"}"#),
-            ("enable", "{}"),
-        ] {
-            let done =
-                || plainly(etcd, "POST", &format!("/v3/auth/{path}"), body).filter(|(code, _)| *code == 200);
-            within(PATIENCE, done).unwrap_or_else(|| panic!("{path}"));
-        }
-        for (code, said) in asked(&node) {
-            let words = ["etcd authentication is enabled", "may-read-all", "anybody", "may-operate"];
-            assert!(code == 403 && words.iter().all(|word| said.contains(word)), "{code} {said}");
-        }
-        let (code, cluster) = plainly(node.admin, "GET", "/cluster", "").unwrap();
-        assert!(code == 200 && cluster.contains("\"read\":false"), "{code} {cluster}");
-    }
-    // The node has just started, and its first answer must already be right.
-    let node = started(&[]);
-    assert!(asked(&node).iter().all(|(code, _)| *code == 403), "{:?}", asked(&node));
-    drop(node);
-    let node = started(&["--may-read-all", "anybody"]);
+    let node = Server::start(scratch.path(), &["--zk", "off"]);
     within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
         .expect("the node is ready");
-    assert!(asked(&node).iter().all(|(code, _)| *code != 403), "{:?}", asked(&node));
+    let response = |call: &str, headers: &str| {
+        let (method, path) = call.split_once(' ').unwrap();
+        String::from_utf8_lossy(&support::cluster::ask_with(node.admin, method, path, headers)).into_owned()
+    };
+    let is_denied = |call: &str, headers: &str| response(call, headers).starts_with("HTTP/1.1 403");
+    for call in &CALLS {
+        for headers in ["", "Authorization: Bearer \r\n", "Authorization: Bearer wrong\r\n"] {
+            let needs_token = call.right.is_some_and(|right| right != Right::See);
+            assert_eq!(is_denied(call.name, headers), needs_token, "{}", call.name);
+        }
+        assert_eq!(is_denied(call.name, "X-Quorate-Check: 1\r\n"), call.right.is_some(), "{}", call.name);
+    }
+    let challenge: serde_json::Value =
+        serde_json::from_str(response("GET /log", "").lines().last().unwrap()).unwrap();
+    let token = std::fs::read_to_string(challenge["token_file"].as_str().unwrap()).unwrap();
+    assert!(CALLS.iter().all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n"))));
+    assert!(!is_denied(&format!("GET /data/keys?token={token}"), ""));
+    let log = get(node.admin, "/log");
+    assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
 }

@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 import memory_report
-from state_systems import PATIENCE_SECS, VALUE_BYTES, Cluster, Failure, ask
+from state_systems import SNAPSHOT_PATH, PATIENCE_SECS, VALUE_BYTES, Cluster, Failure, ask
 from state_tools import DiskCanary, has_priority, output, say, without_paths
 
 # What a key adds to the state besides its value.
@@ -221,7 +221,7 @@ class Rig(Cluster):
 
     def checkpoint(self):
         """Asks for a checkpoint, and waits until all running nodes have it."""
-        index = wait_for("a checkpoint to begin", lambda: ask(self.leader().entry["admin"], "/snapshot", {"now": True}))["index"]
+        index = wait_for("a checkpoint to begin", lambda: ask(self.leader().entry["admin"], SNAPSHOT_PATH, {"now": True}))["index"]
         wait_for("the checkpoints", lambda: all(self.status(node)["snapshot"] >= index for node in self.running()))
 
     def compact(self):
@@ -276,7 +276,7 @@ class Rig(Cluster):
         link = http.client.HTTPConnection(node.entry["admin"], timeout=self.args.patience)
         began, size, tail = time.monotonic(), 0, b""
         with contextlib.closing(link):
-            link.request("GET", "/snapshot")
+            link.request("GET", SNAPSHOT_PATH)
             answer = link.getresponse()
             if answer.status != 200:
                 raise Failure(f"node {node.entry['id']} gives no backup: {answer.read(200).decode(errors='replace')}")

@@ -18,6 +18,9 @@ VALUE_BYTES = 1000
 # A start or a stop that takes longer than this has failed.
 PATIENCE_SECS = 300
 
+# All nodes that a benchmark starts accept this admin token.
+SNAPSHOT_PATH = "/snapshot?token=" + os.environ.setdefault("QUORATE_ADMIN_TOKEN", os.urandom(16).hex())
+
 
 class Failure(Exception):
     pass

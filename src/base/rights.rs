@@ -40,8 +40,9 @@ pub const ANYBODY: &str = "anybody";
 /// Which identities have which rights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rights {
-    /// No right is granted by name: every client has all of them. `certified`: only clients with a certificate.
-    Open {
+    /// No right is granted by name. Every client may see, and the other rights need the node's admin token. `certified`: only
+    /// clients with a certificate may see.
+    ByToken {
         certified: bool,
     },
     Given {
@@ -53,20 +54,20 @@ pub enum Rights {
 
 impl Rights {
     /// Whether the dashboard may make changes with the rights of the browser's user. `said`: the operator's setting. By default
-    /// it may not if every client has all rights: such a configuration did not consider browsers.
+    /// it may not if neither rights nor certificates are configured.
     pub fn let_pages_write(&self, said: Option<bool>) -> bool {
-        said.unwrap_or(*self != Rights::Open { certified: false })
+        said.unwrap_or(*self != Rights::ByToken { certified: false })
     }
 
     /// No right is granted by name.
-    pub fn are_open(&self) -> bool {
-        matches!(self, Rights::Open { .. })
+    pub fn are_by_token(&self) -> bool {
+        matches!(self, Rights::ByToken { .. })
     }
 
     /// The rights to operate and to read all data include the right to see: neither is of use without it.
     pub fn allow(&self, who: Option<&Identity>, right: Right) -> bool {
         let (see, operate, read_all) = match self {
-            Rights::Open { certified } => return !certified || who.is_some(),
+            Rights::ByToken { certified } => return right == Right::See && (!certified || who.is_some()),
             Rights::Given { see, operate, read_all } => (see, operate, read_all),
         };
         let has = |given: &Vec<String>| {
@@ -99,17 +100,6 @@ pub fn lacks(who: Option<&Identity>, right: Right, certified: bool) -> String {
     }
 }
 
-/// The error message for a client that may not read the data because the data has its own access control, which `guard`
-/// describes.
-pub fn lacks_name(who: Option<&Identity>, guard: &str) -> String {
-    let named = who.map(|who| &*who.subject).filter(|subject| !subject.is_empty()).unwrap_or(ANYBODY);
-    let [key, operate] = [Right::ReadAll, Right::Operate].map(Right::key);
-    format!(
-        "{guard}, so this port shows data only to the subjects in {key}; set {key} = [{named:?}] in the configuration of each \
-         node (--{key}), and {operate} for operators"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -129,8 +119,8 @@ mod tests {
             see.push(ANYBODY.into());
         }
         assert_eq!(of(&rights, None), [true, false, false]);
-        assert_eq!(of(&Rights::Open { certified: true }, None), [false; 3]);
-        assert_eq!(of(&Rights::Open { certified: true }, Some(&bob)), [true; 3]);
-        assert_eq!(of(&Rights::Open { certified: false }, None), [true; 3]);
+        assert_eq!(of(&Rights::ByToken { certified: true }, None), [false; 3]);
+        assert_eq!(of(&Rights::ByToken { certified: true }, Some(&bob)), [true, false, false]);
+        assert_eq!(of(&Rights::ByToken { certified: false }, None), [true, false, false]);
     }
 }

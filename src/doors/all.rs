@@ -36,6 +36,13 @@ doors! {
     memcached Memcached;
 }
 
+impl Configs {
+    /// Passes the node's admin token to the doors that have requests for its operators.
+    pub fn accept_admin_token(&self, token: &str) {
+        self.consul.secrets.admin.set(token);
+    }
+}
+
 /// The description of a door's listener. `None` for the peer listener.
 pub fn listener(at: Listener) -> Option<&'static ListenerSpec> {
     listeners().find(|(one, _)| *one == at).map(|(_, spec)| spec)

@@ -100,11 +100,6 @@ macro_rules! servers {
                 })*
             }
 
-            /// Describes how the data is protected from anonymous clients. `None` if it is unprotected.
-            pub fn guard(&self) -> Option<&'static str> {
-                [$(self.$name.guard()),*].into_iter().flatten().next().or_else(|| self.browser.guard())
-            }
-
             /// The path prefix of each listening door's admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
                 let all = [$((super::$name::Session::DOOR, <super::$name::Server as Server>::PAGES)),*];

@@ -68,7 +68,8 @@ keys! {
         pub admin: SocketAddr,
         /// A client that may see status, metrics and connections at the admin door: a certificate's subject, as `openssl x509
         /// -noout -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default without any
-        /// --may-* flag: on loopback all clients may do everything; elsewhere they have only /healthz and /readyz]
+        /// --may-* flag: on loopback all clients may see, and the other rights need the file admin-token of the data directory;
+        /// elsewhere clients have only /healthz and /readyz]
         #[arg(value_name = "SUBJECT")]
         pub may_see: Vec<String>,
         /// A client that may change members and transfer leadership. This includes --may-see.
@@ -242,7 +243,7 @@ impl Args {
     fn rights(&self, admin: SocketAddr, tls: Option<Clients>) -> Result<Rights, BadConfig> {
         let given = [&self.may_see, &self.may_operate, &self.may_read_all];
         if admin.ip().is_loopback() && given.iter().all(|names| names.is_none()) {
-            return Ok(Rights::Open { certified: tls == Some(Clients::Required) });
+            return Ok(Rights::ByToken { certified: tls == Some(Clients::Required) });
         }
         for (right, names) in [Right::See, Right::Operate, Right::ReadAll].iter().zip(given) {
             for name in names.iter().flatten().filter(|name| *name != ANYBODY) {

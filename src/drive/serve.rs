@@ -74,7 +74,7 @@ pub fn serve_with(
     let opened = open(&config, &params, &mut media)?;
     keep_out::make(&config.data); // Directories of older releases lack these files.
     let token = admin::token::Token::create(&config.data, config.admin);
-    config.doors.consul.secrets.admin.set(&token.secret);
+    config.doors.accept_admin_token(&token.secret);
     tell(&config, &opened, runtime);
 
     let mut tuning = Tuning { seed: random(), order: OrderLimits::of(&params), ..Tuning::default() };
@@ -198,6 +198,7 @@ pub fn serve_with(
         downloads: Arc::default(),
         tls: keys.clone(),
         rights,
+        token,
         refused,
         writes: config.admin_write,
         admin: config.admin,

@@ -326,11 +326,6 @@ impl Machine {
         self.catalog.view(query)
     }
 
-    /// Whether the catalog has ACL tokens, or objects that grant permissions to tokens.
-    pub fn has_tokens(&self) -> bool {
-        self.catalog.has_tokens()
-    }
-
     /// Answers a query. An unknown realm gets a refusal.
     pub fn read(&self, realm: u8, query: &[u8], out: &mut Vec<u8>) {
         match self.realm(realm) {

@@ -10,6 +10,7 @@ listed here with its reason.
 """
 
 import json
+import os
 import re
 import sys
 import time
@@ -40,6 +41,9 @@ ADDS = [
 
 
 def fetch(admin, path):
+    token = os.environ.get("QUORATE_ADMIN_TOKEN", "")
+    if token.endswith(f"@{admin}"):
+        path += f"?token={token}"
     try:
         with urllib.request.urlopen(f"http://{admin}{path}", timeout=20) as answer:
             return answer.read().decode()

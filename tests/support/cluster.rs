@@ -305,11 +305,29 @@ pub fn ask(at: SocketAddr, method: &str, path: &str) -> String {
     String::from_utf8(ask_for_bytes(at, method, path)).unwrap_or_default()
 }
 
+/// Repeats the request with the admin token if the node asks for it.
 pub fn ask_for_bytes(at: SocketAddr, method: &str, path: &str) -> Vec<u8> {
+    let response = ask_with(at, method, path, "");
+    let token = || {
+        let (_, body) =
+            str::from_utf8(response.strip_prefix(b"HTTP/1.1 403")?).ok()?.split_once("\r\n\r\n")?;
+        std::fs::read_to_string(serde_json::from_str::<serde_json::Value>(body).ok()?["token_file"].as_str()?)
+            .ok()
+    };
+    match token() {
+        Some(token) => ask_with(at, method, path, &format!("Authorization: Bearer {token}\r\n")),
+        None => response,
+    }
+}
+
+pub fn ask_with(at: SocketAddr, method: &str, path: &str, headers: &str) -> Vec<u8> {
     let mut all = Vec::new();
     let asked = TcpStream::connect_timeout(&at, ANSWER).and_then(|mut stream| {
         stream.set_read_timeout(Some(ANSWER))?;
-        write!(stream, "{method} {path} HTTP/1.1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "{method} {path} HTTP/1.1\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n"
+        )?;
         stream.read_to_end(&mut all)
     });
     if asked.is_ok() { all } else { Vec::new() }

@@ -15,7 +15,7 @@ mod owners;
 mod top;
 mod tree;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 pub use mortals::Mortal;
@@ -36,10 +36,6 @@ const VALUE_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub struct Browser {
     alarms: alarms::Alarms,
-    /// Authentication is enabled in the `kv` realm.
-    has_users: AtomicBool,
-    /// The catalog has ACL tokens, even if this node serves no Consul clients.
-    has_tokens: AtomicBool,
     owners: Owners,
     /// The number of the latest request. `made` holds the newest picture and the number of the request that it answers.
     asked: AtomicU64,
@@ -75,8 +71,6 @@ impl Browser {
     pub fn see(&self, seen: &Seen<'_>) {
         let machine = seen.machine;
         self.alarms.see(machine.kv());
-        self.has_users.store(machine.kv().has_users(), Ordering::Release);
-        self.has_tokens.store(machine.has_tokens(), Ordering::Release);
         let asked = self.asked.load(Ordering::Acquire);
         if self.owners.see(machine.tree())
             && let Ok(mut made) = self.made.try_lock()
@@ -88,13 +82,6 @@ impl Browser {
             let picture = Picture { tree, keys: machine.kv().picture(), catalog, owned };
             *made = (asked, Some(picture));
         }
-    }
-
-    /// Describes the access control that the state has enabled, if any.
-    pub fn guard(&self) -> Option<&'static str> {
-        let is_set = |flag: &AtomicBool| flag.load(Ordering::Acquire);
-        let users = is_set(&self.has_users).then_some("etcd authentication is enabled");
-        users.or_else(|| is_set(&self.has_tokens).then_some("Consul ACL tokens exist"))
     }
 
     /// The active alarms, each as a description and advice.

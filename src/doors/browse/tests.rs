@@ -212,20 +212,14 @@ fn the_readable_history_of_a_key_is_paginated() {
 
 /// A password hash or a token's secret lets its reader act as the owner, and no page needs them.
 #[test]
-fn users_and_tokens_protect_the_data_and_are_never_shown() {
+fn passwords_and_tokens_are_never_shown() {
     let (mut machine, browser) = (Machine::new(), Browser::default());
-    let guard = |machine: &Machine| {
-        see(&browser, machine);
-        browser.guard()
-    };
     apply(&mut machine, RealmId::Core, core::RAISE, &catalog::LEVEL.to_le_bytes());
-    assert_eq!(guard(&machine), None);
     let mut payload = vec![0];
     By::write(None, &mut payload);
     let token = records::Grant { name: "OF-A-TOKEN", ..Default::default() };
     Entry::Grant(Verb::Cas, Kind::Token, [7; 16], token).write(&mut payload);
     apply(&mut machine, RealmId::Catalog, WRITE, &payload);
-    assert!(guard(&machine).unwrap().contains("tokens"));
     let root = || b"root".to_vec();
     for act in [
         Act::UserAdd { name: root(), hash: b"OF-A-PASSWORD".to_vec() },
@@ -235,7 +229,6 @@ fn users_and_tokens_protect_the_data_and_are_never_shown() {
     ] {
         apply(&mut machine, RealmId::Kv, ops::AUTH, &act.encode());
     }
-    assert!(guard(&machine).unwrap().contains("etcd"));
     for page in ["znode", "znodes", "keys", "sessions", "leases", "locks", "services", "entries"] {
         let shown = shown(&browser, &machine, page, "").to_string();
         assert!(!shown.contains("OF-A"), "{page}: {shown}");

@@ -23,6 +23,7 @@ pub mod jwt;
 mod link;
 mod pending;
 pub mod probe;
+pub mod secret;
 mod server;
 mod standing;
 pub mod watch;

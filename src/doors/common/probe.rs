@@ -7,6 +7,10 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 
+/// This header marks the request of an HTTP check. The client that registered the check chose its content, so its source address
+/// means nothing.
+pub const CHECK: &str = "X-Quorate-Check";
+
 /// A request to run a probe.
 pub struct Probe {
     pub talk: Box<dyn Talk>,

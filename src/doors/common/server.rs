@@ -51,11 +51,6 @@ pub trait Server: Sized + Send + Sync + 'static {
         let _ = (now, text);
     }
 
-    /// Describes the authentication that clients need to read data, if any.
-    fn guard(&self) -> Option<&'static str> {
-        None
-    }
-
     /// A page's name in the audit log, and the permission that it requires.
     fn page(&self, name: &str) -> (&'static str, Right) {
         let _ = name;

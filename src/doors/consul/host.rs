@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use quorate_base::sum::hash128;
 use quorate_base::{ClusterId, NodeId};
-use quorate_door::Standing;
+use quorate_door::{Standing, secret};
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
@@ -20,7 +20,6 @@ use crate::definitions::Registrant;
 use crate::ops::Ops;
 use crate::refusal::Refused;
 use crate::request::{Request, Via};
-use crate::secrets;
 
 /// A server's coordinate until a client updates it.
 pub const ORIGIN: &str =
@@ -64,7 +63,7 @@ impl Context<'_> {
     /// Whether the caller has a credential that lets it control this server: the admin token, or an ACL token with `agent:write`.
     pub fn is_operator(&self, request: &Request) -> bool {
         let is_admin =
-            |token: &str| !token.is_empty() && secrets::matches(&self.config.secrets.admin.get(), token);
+            |token: &str| !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token);
         is_admin(&request.admin_token)
             || match self.config.guard {
                 Guard::Off => is_admin(&request.token),

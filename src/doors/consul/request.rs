@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use quorate_base::{Nanos, span_or_none};
 use quorate_door::Level;
+use quorate_door::probe::CHECK;
 use quorate_realms::catalog::rules::{Access, On};
 use quorate_wire::http1::{self, Headers, accepts_gzip, decoded};
 
@@ -39,8 +40,6 @@ pub struct Caller(IpAddr);
 
 /// The header in which a client agent names its node.
 pub const AGENT: &str = "X-Quorate-Agent";
-/// Marks the request of an HTTP check. The client that registered the check chose its content, so its source address means nothing.
-pub const CHECK: &str = "X-Quorate-Check";
 /// Carries the server's admin token beside an ACL token.
 pub const ADMIN_TOKEN: &str = "X-Quorate-Admin-Token";
 

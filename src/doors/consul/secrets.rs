@@ -5,7 +5,7 @@ use std::sync::{Arc, RwLock};
 
 use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::uuid;
-use ring::{digest, hmac};
+use ring::hmac;
 
 /// The node's secret material.
 #[derive(Clone, Default)]
@@ -18,13 +18,6 @@ pub struct Secrets {
     pub default: SharedToken,
     /// The token in the node's data directory.
     pub admin: SharedToken,
-}
-
-/// Whether a client has presented the secret. An empty secret matches nothing. Digests are compared, so that the time reveals
-/// nothing about the secret.
-pub fn matches(secret: &str, presented: &str) -> bool {
-    let hash = |text: &str| digest::digest(&digest::SHA256, text.as_bytes());
-    !presented.is_empty() && hash(secret).as_ref() == hash(presented).as_ref()
 }
 
 /// A token's secret that can be replaced while the process runs. Empty if there is none.

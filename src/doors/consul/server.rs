@@ -155,10 +155,6 @@ impl quorate_door::Server for Server {
         Ok(Server(Arc::new(config)))
     }
 
-    fn guard(&self) -> Option<&'static str> {
-        (self.0.guard != Guard::Off).then_some("Consul's clients need tokens")
-    }
-
     fn lane(&self, origin: Origin) -> Consul {
         Consul::new(origin.lane(), self.0.clone())
     }

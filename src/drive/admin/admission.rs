@@ -2,7 +2,8 @@
 //!
 //! Connections that are sending a request, or receiving a short answer, count separately. Each has a deadline for that, and if
 //! there are too many, the oldest is closed. So a probe that sends its request at once is answered at once, even if others are
-//! slow. Requests that take long need a right, and have their own limit.
+//! slow. Requests that only view the status count among these, because they may need no credential. Requests that operate the
+//! cluster or read its data have their own limit, and are never closed for another connection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

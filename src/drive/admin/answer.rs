@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use quorate_base::date;
+use quorate_doors::probe::CHECK;
 use quorate_observe::Text;
 use quorate_pipeline::parcel::{Answer, Status};
 use quorate_tls::Shown;
@@ -26,6 +27,10 @@ pub struct Request {
     pub site: Option<String>,
     /// The dashboard's script has made the request. Links, forms and other sites' scripts cannot add this header.
     pub is_scripted: bool,
+    /// A health check has made the request, for whichever client registered it.
+    pub is_check: bool,
+    /// The admin token that the client presents. Empty if there is none.
+    pub token: String,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -109,10 +114,16 @@ pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply
     let value =
         |name| head.headers.all(name).next().map(|value| String::from_utf8_lossy(value).trim().to_owned());
     let (path, query) = head.target.split_once('?').unwrap_or((head.target, ""));
+    // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
+    let (tokens, query): (Vec<_>, Vec<_>) = query.split('&').partition(|part| part.starts_with("token="));
+    let in_header = || Some(value("authorization")?.strip_prefix("Bearer ")?.to_owned());
+    let token = tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(in_header);
     let request = Request {
         method: head.method.to_owned(),
         path: path.to_owned(),
-        query: query.to_owned(),
+        query: query.join("&"),
+        token: token.unwrap_or_default(),
+        is_check: value(CHECK).is_some(),
         keep: !head.closes,
         host: value("host"),
         origin: value("origin"),

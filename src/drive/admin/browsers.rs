@@ -7,8 +7,8 @@ use quorate_base::Right;
 
 use super::answer::Request;
 
-/// Returns why a request is refused: because another site's page has made it, or because this door's own pages may not change
-/// anything (`writes`).
+/// Returns why a request is refused: because another site's page or a health check has made it, or because this door's own
+/// pages may not change anything (`writes`).
 pub fn refuse(
     request: &Request,
     right: Right,
@@ -16,6 +16,9 @@ pub fn refuse(
     in_tls: bool,
     writes: bool,
 ) -> Option<String> {
+    if request.is_check {
+        return Some("a health check may request only /healthz and /readyz".into());
+    }
     let host = request.host.as_deref().unwrap_or_default();
     // DNS rebinding: a foreign name that resolves to this machine makes a foreign page same-origin for the browser. With TLS the
     // certificate lacks that name.

@@ -76,8 +76,8 @@ impl Rules {
         self.0.lock().expect("the lock is not poisoned").allow(who, right)
     }
 
-    fn are_open(&self) -> bool {
-        self.0.lock().expect("the lock is not poisoned").are_open()
+    fn are_by_token(&self) -> bool {
+        self.0.lock().expect("the lock is not poisoned").are_by_token()
     }
 
     fn let_pages_write(&self, said: Option<bool>) -> bool {
@@ -98,6 +98,7 @@ pub struct Backend {
     /// `ANYBODY`.
     pub tls: Option<Arc<KeyRing>>,
     pub rights: Rules,
+    pub token: token::Token,
     /// Files whose present content is not in force.
     pub refused: Refused,
     /// The configured answer to whether pages may change anything: see `Rights::let_pages_write`.
@@ -194,7 +195,7 @@ mod tests {
         let source: Source = Box::new(|text: &mut Text| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
         let questions = Questions::new(asks, answers, Doorbell::new().unwrap());
-        let (rights, refused) = (Rules::new(Rights::Open { certified: false }), Refused::default());
+        let (rights, refused) = (Rules::new(Rights::ByToken { certified: false }), Refused::default());
         let config = Args::default().check(1).unwrap();
         let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
         let (sources, bells) = (vec![source], Vec::new());
@@ -203,7 +204,12 @@ mod tests {
         let (desk, mut peers) = Desk::open(Doorbell::new().unwrap());
         let (trackers, desk) =
             (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(desk)));
+        let data = tempfile::tempdir().unwrap();
+        let token = token::Token::create(data.path(), admin);
+        let close =
+            format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
         let backend = Backend {
+            token,
             questions,
             doors,
             bells,
@@ -223,13 +229,12 @@ mod tests {
             ends,
         };
         start(Some(listener), backend).unwrap();
-        let close = "HTTP/1.1\r\nConnection: close\r\n\r\n";
 
         assert!(get(at, &format!("GET /healthz {close}")).ends_with("\r\n\r\nok\n"));
         // The node does not answer yet: a probe must not hang.
         assert!(get(at, &format!("GET /readyz {close}")).starts_with("HTTP/1.1 503 "));
 
-        let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "10.0.0.7:7400");
+        let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "127.0.0.1:7400");
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
         let node = std::thread::spawn(move || {
@@ -257,7 +262,7 @@ mod tests {
         let busy = get(at, &format!("GET /snapshot {close}"));
         assert!(busy.starts_with("HTTP/1.1 503 ") && busy.contains("downloads are running"), "{busy}");
         drop(running);
-        // These members are on different hosts and do not authenticate each other: any host may have asked at the peer port.
+        // These members do not authenticate each other: any local process may have asked at the peer port.
         let mut told = |page: &str| {
             let asked = Asked { by: None, from: None, page: page.into() };
             peers.asked.send((ConnId { slot: 1, generation: 1 }, asked));

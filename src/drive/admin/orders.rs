@@ -1,7 +1,6 @@
 //! Orders of operators. The leader carries them out. Any other node forwards them to the leader's peer port, where nodes
 //! authenticate each other, and returns the leader's answer.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_base::Member;
@@ -28,16 +27,11 @@ impl Backend {
         }
     }
 
-    /// Whether callers at the peer port are authenticated as nodes or are on this host. Otherwise they may not give orders or
-    /// list sessions. Used only until the configuration records keys.
-    pub async fn knows_nodes(&self) -> bool {
+    /// Whether callers at the peer port are authenticated as nodes. Otherwise they may not give orders or list sessions. Used only
+    /// until the configuration records keys.
+    pub fn knows_nodes(&self) -> bool {
         let in_tls = self.others.keys.as_ref().is_some_and(|keys| keys.now().dials.is_some());
-        let is_here =
-            |member: &Member| member.address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
-        let status = self.questions.cached_status().await;
-        in_tls
-            || self.others.secrets.is_some()
-            || status.is_ok_and(|status| status.config.members().iter().all(is_here))
+        in_tls || self.others.secrets.is_some()
     }
 
     pub async fn leader_elsewhere(&self) -> Option<Member> {

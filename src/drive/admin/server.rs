@@ -1,6 +1,6 @@
 //! Accepts connections of the admin door, checks the rights of each request, carries it out and logs it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
@@ -10,7 +10,6 @@ use std::time::Duration;
 use quorate_base::planted::{self, Bug};
 use quorate_base::{ANYBODY, Identity, Nanos, Right, rights};
 use quorate_observe::{Act, Audit, Text, lines};
-use quorate_pipeline::parcel::Status;
 use quorate_pipeline::peer::Asked;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -22,7 +21,7 @@ use super::answer::{self, Reply, Request};
 use super::cached_answer::CachedAnswer;
 use super::calls::{self, Route};
 use super::download::Download;
-use super::{Backend, Stream, board, browsers, callers, peer_requests};
+use super::{Backend, Stream, board, browsers, callers, peer_requests, token};
 use crate::clock;
 
 /// The longest head, and the longest body, of a request.
@@ -31,23 +30,19 @@ const REQUEST_MAX: usize = 8 << 10;
 /// How long one round of questions to all members serves all dashboards.
 const CLUSTER: Nanos = Nanos(900_000_000);
 
-/// How long a node that has just started may take to catch up, and the time between two checks.
-const LEARNING: Nanos = Nanos(3_000_000_000);
-const LOOK: Duration = Duration::from_millis(20);
-
 pub struct Server {
     backend: Backend,
     admission: Admission,
     audit: RefCell<Audit>,
     /// Shared by all open dashboards.
     cluster: CachedAnswer<Result<Value, String>>,
-    /// This node knows whether its data has users: see `learn_guard`.
-    has_learned: Cell<bool>,
 }
 
 struct Client {
     from: SocketAddr,
     by: Option<Arc<Identity>>,
+    /// Its current request has the admin token.
+    has_token: bool,
 }
 
 enum Next {
@@ -68,7 +63,7 @@ struct Job {
 impl Client {
     fn act<'a>(&'a self, what: &'a str) -> Act<'a> {
         let named = self.by.as_ref().filter(|by| !by.subject.is_empty());
-        let who = named.map_or(ANYBODY, |by| &by.subject);
+        let who = named.map_or(if self.has_token { token::FILE } else { ANYBODY }, |by| &by.subject);
         Act { door: "admin", who, from: self.from, what }
     }
 }
@@ -76,13 +71,7 @@ impl Client {
 impl Server {
     pub fn new(backend: Backend) -> Server {
         let (admission, audit) = Default::default();
-        Server {
-            backend,
-            admission,
-            audit,
-            cluster: CachedAnswer::new(CLUSTER),
-            has_learned: Cell::new(false),
-        }
+        Server { backend, admission, audit, cluster: CachedAnswer::new(CLUSTER) }
     }
 
     /// Records latencies once a second, and answers other nodes, until the process ends.
@@ -101,7 +90,7 @@ impl Server {
     pub async fn answer_peer(&self, asked: &Asked) -> Value {
         let page = &asked.page[..];
         let is_open = !page.starts_with("order ") && !page.starts_with("connections ");
-        if !is_open && asked.by.is_none() && !self.backend.knows_nodes().await {
+        if !is_open && asked.by.is_none() && !self.backend.knows_nodes() {
             return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin door" });
         }
         let said = match page.split(' ').collect::<Vec<_>>()[..] {
@@ -167,36 +156,47 @@ impl Server {
         let accepted = self.admission.wait(Stream::accept(stream, config)).await;
         let mut stream = accepted.inspect_err(|why| {
             if why.kind() == ErrorKind::InvalidData {
-                let line = || Client { from, by: None }.act("TLS handshake").refused(&why.to_string());
+                let line = || {
+                    Client { from, by: None, has_token: false }.act("TLS handshake").refused(&why.to_string())
+                };
                 self.audit.borrow_mut().refuse(clock::now(), ("TLS", b""), from, line);
             }
         })?;
-        let client = Client { from, by: stream.by() };
+        let mut client = Client { from, by: stream.by(), has_token: false };
         let mut input = Vec::new();
         loop {
-            let job = match self.admission.wait(self.greet(&mut stream, &mut input, &client)).await? {
+            let job = match self.admission.wait(self.greet(&mut stream, &mut input, &mut client)).await? {
                 Next::Again => continue,
                 Next::End => return Ok(()),
                 Next::Job(job) => job,
             };
-            let keep = job.keep;
-            let place = self.admission.enter();
-            let reply = match &place {
-                None => Reply::error(503, "too many requests are pending; try again"),
-                Some(_) => match self.run(job, &mut stream, &client).await? {
-                    Some(reply) => reply,
-                    None => return Ok(()),
+            let is_open = match job.right {
+                Right::See => self.admission.wait(self.respond(job, &mut stream, &client)).await?,
+                _ => match self.admission.enter() {
+                    Some(_place) => self.respond(job, &mut stream, &client).await?,
+                    None => {
+                        let reply = Reply::error(503, "too many requests are pending; try again");
+                        self.admission.wait(send(&mut stream, &reply, job.keep)).await?
+                    }
                 },
             };
-            in_time(stream.write_all(&reply.encode(keep))).await?;
-            if !keep {
-                return in_time(stream.finish()).await;
+            if !is_open {
+                return Ok(());
             }
         }
     }
 
+    /// Returns whether the connection stays open.
+    async fn respond(&self, job: Job, stream: &mut Stream, client: &Client) -> io::Result<bool> {
+        let keep = job.keep;
+        match self.run(job, stream, client).await? {
+            Some(reply) => in_time(send(stream, &reply, keep)).await,
+            None => Ok(false),
+        }
+    }
+
     /// Takes one request. Answers it if it needs no right, or if its client lacks the right.
-    async fn greet(&self, stream: &mut Stream, input: &mut Vec<u8>, client: &Client) -> io::Result<Next> {
+    async fn greet(&self, stream: &mut Stream, input: &mut Vec<u8>, client: &mut Client) -> io::Result<Next> {
         let request = loop {
             match answer::parse(input, REQUEST_MAX) {
                 Ok(Some((request, len))) => {
@@ -212,9 +212,7 @@ impl Server {
                 n => input.extend_from_slice(&part[..n]),
             }
         };
-        if let Ok(request) = &request {
-            self.learn_guard(request).await;
-        }
+        client.has_token = request.as_ref().is_ok_and(|request| self.backend.token.accepts(&request.token));
         let keep = request.as_ref().is_ok_and(|request| request.keep);
         let reply = match request.and_then(|request| self.admit(&request, client)) {
             Ok((route, Some(right), what)) => {
@@ -228,46 +226,17 @@ impl Server {
             Ok(_) => Reply::text(200, "ok\n"),
             Err(reply) => reply,
         };
-        stream.write_all(&reply.encode(keep)).await?;
-        if keep {
-            return Ok(Next::Again);
-        }
-        stream.finish().await?;
-        Ok(Next::End)
+        Ok(if send(stream, &reply, keep).await? { Next::Again } else { Next::End })
     }
 
     fn pages_write(&self) -> bool {
         self.backend.rights.let_pages_write(self.backend.writes)
     }
 
-    /// Without configured rights all callers may do everything, except read data that has its own access control. Returns a
-    /// description of that access control.
-    fn guard(&self, right: Right) -> Option<&'static str> {
-        let is_concerned = right == Right::ReadAll && self.backend.rights.are_open();
-        self.backend.doors.guard().filter(|_| is_concerned && !planted::is(Bug::OpenAdminData))
-    }
-
     fn may(&self, client: &Client, right: Right) -> bool {
-        self.backend.rights.allow(client.by.as_deref(), right) && self.guard(right).is_none()
-    }
-
-    /// A node that has just started may not know yet that its data has users, so this waits until it has caught up. After a while
-    /// without a leader it uses its present state.
-    async fn learn_guard(&self, request: &Request) {
-        let reads_all =
-            calls::find(request, &self.backend.doors).is_ok_and(|call| call.right == Some(Right::ReadAll));
-        if !reads_all || !self.backend.rights.are_open() {
-            return;
-        }
-        let begin = clock::now();
-        while !self.has_learned.get() && clock::now().since(begin) < LEARNING {
-            let status = self.backend.questions.cached_status().await;
-            let is_current =
-                |status: Status| status.serving && status.applied >= status.decided.max(status.commit);
-            self.has_learned.set(status.is_ok_and(is_current));
-            time::sleep(LOOK).await;
-        }
-        self.has_learned.set(true);
+        let has_token = client.has_token || right == Right::ReadAll && planted::is(Bug::OpenAdminData);
+        let rights = &self.backend.rights;
+        has_token && rights.are_by_token() || rights.allow(client.by.as_deref(), right)
     }
 
     /// Returns the request, the right that it uses, and its text for the log; or the refusal.
@@ -289,14 +258,15 @@ impl Server {
         {
             let subject = by.map_or(&b""[..], |by| by.subject.as_bytes());
             let line = || client.act(&what).refused(&format!("lacks {}", right.key()));
-            self.audit.borrow_mut().refuse(clock::now(), (call.name, subject), client.from, line);
-            return Err(Reply::error(
-                403,
-                match self.guard(right) {
-                    Some(guard) if self.backend.rights.allow(by, right) => rights::lacks_name(by, guard),
-                    _ => rights::lacks(by, right, self.backend.tls.is_some()),
-                },
-            ));
+            let needs_token = right != Right::See && self.backend.rights.are_by_token();
+            // Every command first asks without the token, so that is not logged.
+            if !needs_token || !request.token.is_empty() {
+                self.audit.borrow_mut().refuse(clock::now(), (call.name, subject), client.from, line);
+            }
+            return Err(match needs_token {
+                true => self.backend.token.challenge(right),
+                false => Reply::error(403, rights::lacks(by, right, self.backend.tls.is_some())),
+            });
         }
         let right = call.right;
         Ok((call.route()?, right, what))
@@ -316,6 +286,7 @@ impl Server {
                         "operate": writes && may(Right::Operate),
                         "save": writes && may(Right::ReadAll),
                         "read": may(Right::ReadAll),
+                        "needs_token": !client.has_token && self.backend.rights.are_by_token(),
                     });
                     Reply::json(200, cluster)
                 }
@@ -366,6 +337,15 @@ impl Server {
         }
         Ok(Some(reply))
     }
+}
+
+/// Ends the connection after the reply, unless `keep` is set. Returns `keep`.
+async fn send(stream: &mut Stream, reply: &Reply, keep: bool) -> io::Result<bool> {
+    stream.write_all(&reply.encode(keep)).await?;
+    if !keep {
+        stream.finish().await?;
+    }
+    Ok(keep)
 }
 
 /// Logs which member has forwarded the order. That member's log names its client.

@@ -53,9 +53,9 @@ fn outside_loopback_rights_must_be_granted_explicitly() {
     let rights = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().rights;
     let none = Rights::Given { see: vec![], operate: vec![], read_all: vec![] };
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
-    assert_eq!(rights(""), Rights::Open { certified: false });
-    assert_eq!(rights(tls), Rights::Open { certified: true });
-    assert_eq!(rights(&format!("{tls}tls-clients = 'optional'")), Rights::Open { certified: false });
+    assert_eq!(rights(""), Rights::ByToken { certified: false });
+    assert_eq!(rights(tls), Rights::ByToken { certified: true });
+    assert_eq!(rights(&format!("{tls}tls-clients = 'optional'")), Rights::ByToken { certified: false });
     assert_eq!(rights("may-see = []"), none, "one is set");
     assert_eq!(rights("admin = '0.0.0.0:1'\nplaintext = true"), none);
     assert_eq!(rights(&format!("{tls}admin = '[::]:1'")), none);

@@ -87,11 +87,6 @@ impl State {
 }
 
 impl Catalog {
-    /// Whether any token, policy or role exists.
-    pub fn has_tokens(&self) -> bool {
-        !self.state.table(Place::Grants).is_empty()
-    }
-
     pub(super) fn on_grant(&mut self, verb: Verb, kind: Kind, id: Id, asked: Grant<'_>) -> Done {
         let record = self.state.table(Place::Grants).get(&place(kind, &id)).map(<[u8]>::to_vec);
         let old = record.as_deref().and_then(Grant::open);

@@ -23,9 +23,8 @@ use tempfile::TempDir;
 
 use super::{Buffers, Cluster, Conn, FOUNDERS, Port, Settings, certificates};
 
-/// This node configures no admin rights, so every local user may operate the cluster through it. On the other nodes only
-/// the operator's certificate may.
-pub const OPEN_NODE: u8 = 1;
+/// This node configures no admin rights, so it requires its admin token. The other nodes require the operator's certificate.
+const OPEN_NODE: u8 = 1;
 
 /// The time limit for the start of the cluster, and for a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -294,7 +293,7 @@ impl Cluster for Processes {
 
     /// Equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
-        // The open node refuses all downloads. This function restarts it with the rights that the other nodes grant.
+        // The open node denies the operator's downloads. This function restarts it with the rights that the other nodes grant.
         self.kill(OPEN_NODE);
         let configuration = self.configuration(OPEN_NODE) + RIGHTS;
         fs::write(self.file(OPEN_NODE, ".toml"), configuration).map_err(|why| why.to_string())?;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_base::{NodeId, Right, Rng};
+use quorate_base::{NodeId, Rng};
 use quorate_calls::{Answers, RandomClient, Words, admin, consul, dns, etcd, native, zk};
 use quorate_doors::WholePicture;
 use quorate_doors::zk::pages::COMMANDS;
@@ -12,7 +12,6 @@ use quorate_pipeline::peer::{DOUBT, DirKey, Question, Secrets, take_answer};
 use super::fixture::{self, Role};
 use super::state::Realm;
 use crate::cluster::Port;
-use crate::cluster::processes::OPEN_NODE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Protocol {
@@ -78,7 +77,7 @@ impl Protocol {
             Protocol::Gateway => Box::new(etcd::Gateway::new(account)),
             Protocol::Consul => Box::new(consul::Consul::new(account)),
             Protocol::Dns => Box::new(dns::Dns::default()),
-            Protocol::Admin => Box::new(admin::Admin::new(admin_calls(node))),
+            Protocol::Admin => Box::new(admin::Admin::new(admin_calls())),
             Protocol::Peer => Box::new(RemovedMember {
                 node: NodeId(node),
                 key: key.clone(),
@@ -90,14 +89,17 @@ impl Protocol {
     }
 }
 
-/// All requests of a node's admin port, except the changes that it permits to every local user.
-fn admin_calls(node: u8) -> Vec<String> {
-    let calls = CALLS.iter().filter(|call| {
-        node != OPEN_NODE || call.right != Some(Right::Operate) || call.name.starts_with("GET")
-    });
+/// All requests of the admin port.
+fn admin_calls() -> Vec<String> {
     let data = WholePicture::pages().map(|name| format!("GET /data/{name}"));
     let commands = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
-    calls.map(|call| call.name.to_owned()).chain(data).chain(commands).chain(["GET /".into()]).collect()
+    CALLS
+        .iter()
+        .map(|call| call.name.to_owned())
+        .chain(data)
+        .chain(commands)
+        .chain(["GET /".into()])
+        .collect()
 }
 
 /// A removed member, which still has its key, its certificate and the cluster's secret. It makes one request per connection.

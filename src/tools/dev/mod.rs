@@ -97,6 +97,7 @@ pub fn run(args: Args) -> Result<(), String> {
     }
     write_cluster(&dir, &nodes)?;
     print!("{}", table(&nodes));
+    println!("dashboard: http://{}/#token={}", nodes[0].spec.admin(), *nodes::TOKEN);
     println!("ready; {} lists them; Ctrl-C stops them", dir.join("cluster.json").display());
     while !signalled(ROUND) {
         for node in &mut nodes {

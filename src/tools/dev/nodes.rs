@@ -7,9 +7,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 
 use quorate_doors as doors;
 use quorate_drive as drive;
+use quorate_drive::admin::token;
 use quorate_drive::config;
 
 use crate::tools::dev::at;
@@ -210,6 +212,9 @@ impl Cluster {
 /// The binary of this process, even if its file has been replaced by a build.
 pub const OWN_IMAGE: &str = "/proc/self/exe";
 
+/// An admin token that all nodes accept, so that the dashboard can move between them.
+pub static TOKEN: LazyLock<String> = LazyLock::new(|| token::from_environment().unwrap_or_else(token::draw));
+
 /// The process of a node.
 pub struct Node {
     pub spec: NodeSpec,
@@ -238,7 +243,7 @@ impl Node {
             command.arg("--admin-write");
             command.arg("--memory").arg(said.memory.unwrap_or(spec.memory).to_string());
         }
-        command.envs([drive::tuning()]);
+        command.envs([drive::tuning()]).env(token::VARIABLE, &*TOKEN);
         command.stdin(Stdio::null()).stdout(copy(&log)?).stderr(log);
         // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
         command.process_group(0);

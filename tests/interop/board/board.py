@@ -18,7 +18,7 @@ from selenium.webdriver.common.keys import Keys
 
 import changes
 import moves
-from world import Browser, Cluster, ask
+from world import TOKEN, Browser, Cluster, ask
 
 # A znode name and value that run as a script unless the page escapes them.
 EVIL = "<img src=x onerror=document.title='owned'>"
@@ -68,7 +68,9 @@ def main(program, shots=None):
         nodes = cluster.nodes()
         home = f"http://{nodes[0]['admin']}/"
 
-        browser.driver.get(home)
+        browser.driver.get(home + "#/operate")
+        browser.sees("Changes need the admin token")
+        browser.driver.get(f"{home}#token={TOKEN}")
         browser.sees("and all is well", "3 of 3 members", "No client requests", "leaves not in memory")
         browser.look("empty-overview")
         browser.driver.get(home + "#/data")

@@ -8,7 +8,7 @@ from kazoo.client import KazooClient, KazooState
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import Select
 
-from world import ask, within
+from world import TOKEN, ask, within
 
 # Text that the page must escape.
 SCRIPT = "<script>"
@@ -157,7 +157,7 @@ def operate(browser, home, admin):
     browser.press("Close", "dialog")
     browser.sees("Download the newest", seconds=30)
     link = driver.find_element(By.LINK_TEXT, "Download the newest").get_attribute("href")
-    assert link.endswith("/snapshot") and len(ask(admin, "GET", "/snapshot")[1]) > 1000
+    assert len(ask(admin, "GET", link[link.index("/snapshot"):], Authorization="")[1]) > 1000
 
 
 def reader(browser, cluster, id):
@@ -190,7 +190,7 @@ def survive(browser, cluster):
                         ("latency", "ZooKeeper writes")]:
         id = json.loads(ask(cluster.nodes()[0]["admin"], "GET", "/cluster")[1])["leader"]
         admin = next(node["admin"] for node in cluster.nodes() if node["id"] == id)
-        browser.driver.get(f"http://{admin}/#/{path}")
+        browser.driver.get(f"http://{admin}/#/{path}?token={TOKEN}")
         browser.sees(f"live from node {id}", words)
         cluster.kill(id)
         browser.sees(f"since node {id} stopped responding", words, seconds=20)

@@ -13,7 +13,7 @@ import urllib.request
 from selenium.webdriver.common.by import By
 
 from changes import etcd
-from world import Browser, ask, within
+from world import TOKEN, Browser, ask, within
 
 # Text that runs as a script unless the page escapes it.
 EVIL = "<img src=x onerror=document.title='owned'>"
@@ -78,10 +78,10 @@ def trip(browser, program):
         watch = b'{"create_request": {"key": "YQ=="}}'
         last.enter_context(urllib.request.urlopen(f"http://{old['etcd']}/v3/watch", watch))  # A client that stays on etcd.
 
-        browser.driver.get(f"http://{old['admin']}/#/move")
+        browser.driver.get(f"http://{old['admin']}/#/move?token={TOKEN}")
         browser.sees("How to begin", "move-servers")
         browser.look("unconfigured-move")
-        browser.driver.get(f"http://{new['admin']}/#/move")
+        browser.driver.get(f"http://{new['admin']}/#/move?token={TOKEN}")
         within(30, "the check is enabled", lambda: button(browser, "Check").is_enabled())
         browser.press("Check")
         browser.sees("The last step", "hash", "Done.")

@@ -5,6 +5,7 @@ import http.client
 import json
 import os
 import pathlib
+import secrets
 import signal
 import subprocess
 import time
@@ -12,6 +13,8 @@ import time
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 
+# All nodes that these tests start accept this token.
+TOKEN = os.environ["QUORATE_ADMIN_TOKEN"] = secrets.token_hex(16)
 WIDTHS = {"wide": 1280, "middle": 800, "phone": 390}
 DOCS = pathlib.Path(__file__).resolve().parents[3] / "docs"
 # The screenshots that are kept in the repository, named as in `look`.
@@ -67,7 +70,7 @@ class Cluster:
 
 def ask(address, method, path, body=None, **headers):
     connection = http.client.HTTPConnection(address, timeout=10)
-    connection.request(method, path, body, headers)
+    connection.request(method, path, body, headers if path.startswith("/v") else {"Authorization": f"Bearer {TOKEN}", **headers})
     answer = connection.getresponse()
     return answer.status, answer.read()
 

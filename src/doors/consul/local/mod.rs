@@ -9,5 +9,5 @@ pub use registry::{Call, Registry};
 
 pub use crate::agent::read_token;
 pub use crate::refusal::{NO_LEADER, Refused};
-pub use crate::request::{ADMIN_TOKEN, AGENT, CHECK, is_cross_site, origin_form, token};
+pub use crate::request::{ADMIN_TOKEN, AGENT, is_cross_site, origin_form, token};
 pub use crate::session::{BODY_MAX, CROSS_SITE};

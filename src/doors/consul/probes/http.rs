@@ -1,11 +1,10 @@
 //! HTTP checks: sends a request and maps the response to a status. Redirects are followed as in Go's client.
 
-use quorate_door::probe::{Event, Place, Step, Talk, Tls};
+use quorate_door::probe::{CHECK, Event, Place, Step, Talk, Tls};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 use quorate_wire::response::{Body, take_head};
 
 use crate::definitions::OUTPUT_MAX;
-use crate::request::CHECK;
 
 /// Reading stops after this many bytes, since the status is known by then.
 const RESPONSE_MAX: usize = 1 << 20;

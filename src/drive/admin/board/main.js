@@ -1,7 +1,7 @@
 // Selects the page, updates it once a second, and switches to another member if this node fails.
 
 import { clients } from "/board/clients.js";
-import { ask, el, morph, show } from "/board/page.js";
+import { ask, el, morph, show, takeToken, token } from "/board/page.js";
 import { data } from "/board/data.js";
 import { latency } from "/board/latency.js";
 import { move } from "/board/move.js";
@@ -83,15 +83,19 @@ async function goOn() {
   const next = await Promise.any(alive).catch(() => null);
   const { path, query } = place();
   const rest = query.replace(/&?from=\d+/, "");
-  if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.asked}`);
+  // A token that ends with an address is valid only there.
+  const shared = token()?.includes("@") === false ? `&token=${token()}` : "";
+  if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.asked}${shared}`);
   else say(`node ${cluster?.asked ?? ""} does not answer, and no other member can be reached from here; trying again`, true);
 }
 
 window.addEventListener("hashchange", () => {
+  takeToken();
   draw(true);
   document.getElementById("main").focus({ preventScroll: true });
 });
 document.addEventListener("visibilitychange", look);
+takeToken();
 draw(false);
 for (;;) {
   await look();

@@ -1,7 +1,7 @@
 // The leader, the members and the snapshots of the cluster. Each change is first explained, with its effect on the quorum.
 
 import { order, propose } from "/board/dialog.js";
-import { bytes, count, el, number, show, table } from "/board/page.js";
+import { bytes, count, el, number, show, table, token } from "/board/page.js";
 
 export function operate(cluster) {
   const { members, may, plan } = cluster;
@@ -13,8 +13,10 @@ export function operate(cluster) {
     el("h1", {}, "Operate"),
     el("p", {}, `${lead}. ${bears(quorum, "")}`),
     may.operate || may.save ? null
+      : may.needs_token ? el("p", { class: "note" }, "Changes need the admin token. Open the link that ", el("code", {}, "quorate dev"),
+        " has printed, or ", el("code", {}, "/#token=TOKEN"), " with the content of the file admin-token in the node’s data directory.")
       : el("p", { class: "note" }, "This dashboard is read-only. To make changes, start the node with ",
-        el("code", { class: "flag" }, "--admin-write"), ", and grant the right to operate with ", el("code", { class: "flag" }, "--may-operate"), "."),
+        el("code", { class: "flag" }, "--admin-write"), ". If it has rights configured, you also need ", el("code", { class: "flag" }, "--may-operate"), "."),
     plan?.length ? underWay(plan, may) : null,
     el("h2", {}, "Members"), people(cluster, quorum),
     may.operate ? joining(cluster, quorum) : null,
@@ -133,6 +135,6 @@ function snapshot({ asked, members, may }) {
     el("p", {}, own?.snapshot ? `The newest snapshot of node ${asked} ends at batch ${number(own.snapshot)}.` : `Node ${asked} has none yet.`),
     el("p", { class: "acts" },
       may.save ? el("button", { onclick: take }, "Take a snapshot…") : null,
-      may.read && own?.snapshot ? el("a", { href: "/snapshot", download: `quorate-${own.snapshot}.snapshot` }, "Download the newest") : null),
+      may.read && own?.snapshot ? el("a", { href: token() ? `/snapshot?token=${token()}` : "/snapshot", download: `quorate-${own.snapshot}.snapshot` }, "Download the newest") : null),
     el("p", { class: "note" }, el("code", {}, "quorate snapshot restore"), " creates a cluster from a snapshot."));
 }

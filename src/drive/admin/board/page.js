@@ -72,9 +72,21 @@ export function table(caption, columns, rows, attributes = () => ({})) {
     el("thead", {}, el("tr", {}, head)), el("tbody", {}, rows.map(row)));
 }
 
+/// The admin token, or null. It is not a cookie, because a browser sends cookies to all ports of a host.
+export const token = () => localStorage.getItem("token");
+
+/// Moves the admin token from the end of the page's address to the browser's storage.
+export function takeToken() {
+  const found = /[#?&]token=([^&]+)$/.exec(location.hash);
+  if (!found) return;
+  localStorage.setItem("token", found[1]);
+  history.replaceState(null, "", location.hash.slice(0, found.index) || "#/");
+}
+
 /// Returns this node's answer, or throws its error.
 export async function ask(path, options = {}) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(5000), ...options });
+  const headers = { ...options.headers, ...(token() && { Authorization: `Bearer ${token()}` }) };
+  const answer = await fetch(path, { signal: AbortSignal.timeout(5000), ...options, headers });
   const said = await answer.json();
   if (!answer.ok) throw Object.assign(new Error(said.error ?? answer.statusText), { refused: answer.status === 403 });
   return said;

@@ -5,7 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use quorate_doors::consul::datacenters::FORWARDED;
-use quorate_doors::consul::local::{self, AGENT, BODY_MAX, CHECK, CROSS_SITE};
+use quorate_doors::consul::local::{self, AGENT, BODY_MAX, CROSS_SITE};
+use quorate_doors::probe::CHECK;
 use quorate_wire::chunks::{END, put_chunk};
 use quorate_wire::http1::{self, EMPTY_HEADERS, Front, Requests, decoded, put_close, put_header, put_status};
 
