@@ -3,17 +3,18 @@
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{Event, Place, Probe, Reach, Step, Tls};
+use quorate_doors::probe::{Cancel, Event, Place, Probe, RUNNING_MAX, Reach, Step, Tls};
 use quorate_tls::{self as tls, Socket};
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustls::ClientConfig;
 
-/// The maximum number of probes that run at once; others wait.
-const THREADS_MAX: usize = 128;
 const STACK: usize = 256 << 10;
 /// The limit on the output read from a program.
 const OUTPUT_MAX: u64 = 64 << 10;
@@ -36,7 +37,7 @@ pub fn start(probe: Probe) {
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
-    if queue.threads < THREADS_MAX {
+    if queue.threads < RUNNING_MAX {
         let started = std::thread::Builder::new().name("probe".into()).stack_size(STACK).spawn(work);
         match started {
             Ok(_) => queue.threads += 1,
@@ -65,10 +66,32 @@ enum Line {
     Datagrams(UdpSocket),
 }
 
-fn carry_out(Probe { mut talk, timeout, reach, done }: Probe) {
+/// Ends the waits of a cancelled probe by shutting down its socket.
+struct Interrupter {
+    cancel: Option<Cancel>,
+    socket: Option<Arc<OwnedFd>>,
+}
+
+impl Interrupter {
+    fn is_cancelled(&self) -> bool {
+        self.cancel.as_ref().is_some_and(Cancel::is_cancelled)
+    }
+
+    fn watch(&mut self, socket: impl AsFd) -> std::io::Result<()> {
+        if let Some(cancel) = &self.cancel {
+            let socket = Arc::downgrade(self.socket.insert(socket.as_fd().try_clone_to_owned()?.into()));
+            cancel
+                .on_cancel(move || _ = socket.upgrade().map(|socket| net::shutdown(socket, Shutdown::Both)));
+        }
+        if self.is_cancelled() { Err(ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    }
+}
+
+fn carry_out(Probe { mut talk, timeout, reach, cancel, done }: Probe) {
+    let mut interrupter = Interrupter { cancel, socket: None };
     let mut end = Instant::now() + Duration::from_nanos(timeout.0);
     let (mut line, mut step, mut buffer) = (Line::None, talk.go_on(Event::Begins), vec![0; 16 << 10]);
-    loop {
+    while !interrupter.is_cancelled() {
         if talk.is_long() {
             end = Instant::now() + Duration::from_nanos(timeout.0);
         }
@@ -76,7 +99,7 @@ fn carry_out(Probe { mut talk, timeout, reach, done }: Probe) {
         step = match step {
             Step::Done(status, output) => return done(status, output),
             _ if left.is_zero() => talk.go_on(Event::Silence),
-            Step::Connect(place) => match connect(&place, &reach, left) {
+            Step::Connect(place) => match connect(&place, &reach, left, &mut interrupter) {
                 Ok(connected) => {
                     line = connected;
                     talk.go_on(Event::Connected)
@@ -93,7 +116,9 @@ fn carry_out(Probe { mut talk, timeout, reach, done }: Probe) {
                 Ok(length) => talk.go_on(heard(&line, &buffer[..length])),
                 Err(why) => talk.go_on(failed(&why)),
             },
-            Step::Run(args) => match run(&args, end, Duration::from_nanos(timeout.0)) {
+            Step::Run(args) => match run(&args, Duration::from_nanos(timeout.0), || {
+                Instant::now() < end && !interrupter.is_cancelled()
+            }) {
                 Ok((code, output)) => talk.go_on(Event::Exited(code, &output)),
                 Err(why) => talk.go_on(Event::Failed { why, answers: true }),
             },
@@ -125,7 +150,12 @@ fn words(why: &std::io::Error) -> String {
 }
 
 /// Connects to the first of the host's addresses that is allowed and answers. `Err`: why none does, and whether one has refused.
-fn connect(place: &Place, reach: &Reach, left: Duration) -> Result<Line, (String, bool)> {
+fn connect(
+    place: &Place,
+    reach: &Reach,
+    left: Duration,
+    interrupter: &mut Interrupter,
+) -> Result<Line, (String, bool)> {
     let Place { host, port, is_udp, tls } = place;
     let found = (&host[..], *port).to_socket_addrs();
     let all: Vec<SocketAddr> =
@@ -141,8 +171,8 @@ fn connect(place: &Place, reach: &Reach, left: Duration) -> Result<Line, (String
             continue;
         }
         let connected = match is_udp {
-            true => datagrams(to).map(Line::Datagrams),
-            false => TcpStream::connect_timeout(&to, left)
+            true => datagrams(to, interrupter).map(Line::Datagrams),
+            false => stream(to, left, interrupter)
                 .and_then(|stream| Ok(Line::Stream(Box::new(secured(stream, host, tls.as_ref())?)))),
         };
         match connected {
@@ -157,10 +187,23 @@ fn connect(place: &Place, reach: &Reach, left: Duration) -> Result<Line, (String
     Err(last)
 }
 
-fn datagrams(to: SocketAddr) -> std::io::Result<UdpSocket> {
+fn stream(to: SocketAddr, left: Duration, interrupter: &mut Interrupter) -> std::io::Result<TcpStream> {
+    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let stream = TcpStream::from(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
+    stream.set_write_timeout(Some(left))?; // Linux also applies it to `connect`.
+    interrupter.watch(&stream)?;
+    match rustix::io::retry_on_intr(|| net::connect(&stream, &to)) {
+        Ok(()) => Ok(stream),
+        Err(Errno::INPROGRESS | Errno::ALREADY) => Err(ErrorKind::TimedOut.into()),
+        Err(why) => Err(why.into()),
+    }
+}
+
+fn datagrams(to: SocketAddr, interrupter: &mut Interrupter) -> std::io::Result<UdpSocket> {
     let any: SocketAddr = if to.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(to)?;
+    interrupter.watch(&socket)?;
     Ok(socket)
 }
 
@@ -215,8 +258,12 @@ fn hear(line: &mut Line, into: &mut [u8], left: Duration) -> std::io::Result<usi
     }
 }
 
-/// Runs a program without a shell. Kills it if it has not ended by `end`.
-fn run(args: &[String], end: Instant, timeout: Duration) -> Result<(Option<i32>, Vec<u8>), String> {
+/// Runs a program without a shell. Kills it once `may_run` returns false.
+fn run(
+    args: &[String],
+    timeout: Duration,
+    may_run: impl Fn() -> bool,
+) -> Result<(Option<i32>, Vec<u8>), String> {
     let (program, rest) = args.split_first().ok_or("there is no program to run")?;
     let mut command = Command::new(program);
     command.args(rest).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -234,7 +281,7 @@ fn run(args: &[String], end: Instant, timeout: Duration) -> Result<(Option<i32>,
     let code = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status.code(),
-            Ok(None) if Instant::now() < end => std::thread::sleep(Duration::from_millis(10)),
+            Ok(None) if may_run() => std::thread::sleep(Duration::from_millis(10)),
             _ => {
                 // SAFETY: this child has not been waited for yet, so the group's id is still its own.
                 unsafe { libc::killpg(child.id() as i32, libc::SIGKILL) };
@@ -245,4 +292,56 @@ fn run(args: &[String], end: Instant, timeout: Duration) -> Result<(Option<i32>,
     };
     let output = both.into_iter().flat_map(|reader| reader.join().unwrap_or_default()).collect();
     Ok((code, output))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::sync::mpsc::{self, RecvTimeoutError};
+
+    use quorate_base::Nanos;
+    use quorate_doors::probe::{CancelGuard, Talk};
+
+    use super::*;
+
+    /// Takes one step, and then waits for input.
+    struct Waits(Option<Step>);
+
+    impl Talk for Waits {
+        fn go_on(&mut self, event: Event<'_>) -> Step {
+            match event {
+                Event::Begins | Event::Connected => self.0.take().unwrap_or(Step::Listen),
+                other => Step::Done("", format!("{other:?}")),
+            }
+        }
+    }
+
+    #[test]
+    fn a_cancelled_probe_frees_its_thread() {
+        let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        net::listen(&tcp, 0).unwrap(); // The first connection succeeds, and later ones hang.
+        let connect = |is_udp| {
+            let port = if is_udp { udp.local_addr() } else { tcp.local_addr() }.unwrap().port();
+            Step::Connect(Place { host: "127.0.0.1".into(), port, is_udp, tls: None })
+        };
+        let begin = |step, millis: u64, cancel| {
+            let (sender, result) = mpsc::channel();
+            let (talk, done) =
+                (Box::new(Waits(Some(step))), Box::new(move |_, output| _ = sender.send(output)));
+            let reach = Reach { is_local: true, ..Reach::default() };
+            start(Probe { talk, timeout: Nanos(millis * 1_000_000), reach, cancel, done });
+            result
+        };
+        for step in
+            [connect(false), connect(false), connect(true), Step::Run(vec!["sleep".into(), "60".into()])]
+        {
+            let guard = CancelGuard::default();
+            let result = begin(step, 60_000, Some(guard.cancel()));
+            assert_eq!(result.recv_timeout(Duration::from_millis(100)), Err(RecvTimeoutError::Timeout));
+            drop(guard);
+            assert_eq!(result.recv_timeout(Duration::from_secs(30)), Err(RecvTimeoutError::Disconnected));
+        }
+        let output = begin(connect(false), 100, None).recv().unwrap();
+        assert!(output.contains("i/o timeout") || output == "Silence", "{output}");
+    }
 }

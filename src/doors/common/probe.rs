@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
 
@@ -11,14 +11,56 @@ use quorate_base::Nanos;
 /// means nothing.
 pub const CHECK: &str = "X-Quorate-Check";
 
+/// The maximum number of probes that run at once, apart from long talks.
+pub const RUNNING_MAX: usize = 256;
+
 /// A request to run a probe.
 pub struct Probe {
     pub talk: Box<dyn Talk>,
     /// The time limit for the whole probe.
     pub timeout: Nanos,
     pub reach: Reach,
-    /// Called with the resulting status and an explanation.
+    pub cancel: Option<Cancel>,
+    /// Called with the resulting status and an explanation, unless the probe is cancelled.
     pub done: Box<dyn FnOnce(&'static str, String) + Send>,
+}
+
+/// Dropping it cancels a probe.
+#[derive(Default)]
+pub struct CancelGuard(Arc<Interrupt>);
+
+/// The probe's side of a `CancelGuard`.
+pub struct Cancel(Weak<Interrupt>);
+
+#[derive(Default)]
+struct Interrupt(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl CancelGuard {
+    pub fn cancel(&self) -> Cancel {
+        Cancel(Arc::downgrade(&self.0))
+    }
+}
+
+impl Cancel {
+    pub fn is_cancelled(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+
+    /// Sets the function that ends the probe's current wait. It must not block.
+    pub fn on_cancel(&self, interrupt: impl FnOnce() + Send + 'static) {
+        match self.0.upgrade() {
+            Some(shared) => *shared.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt)),
+            None => interrupt(),
+        }
+    }
+}
+
+impl Drop for Interrupt {
+    fn drop(&mut self) {
+        if let Ok(Some(interrupt)) = self.0.get_mut().map(Option::take) {
+            interrupt();
+        }
+    }
 }
 
 pub trait Talk: Send {

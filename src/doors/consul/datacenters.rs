@@ -2,14 +2,18 @@
 //! answer.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
+use quorate_base::sum::hash64;
 use quorate_door::probe::{Event, Place, Probe, Reach, Step, Talk, Tls};
 use quorate_wire::http1::{put_body, put_header};
 use quorate_wire::response::{Body, HEADERS_MAX, take_head};
 use serde_json::Value;
+
+use crate::pool::{Pool, Slot};
 
 pub const DEFAULT: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
@@ -26,8 +30,7 @@ pub struct Datacenters {
     pub own: String,
     others: Vec<Arc<Other>>,
     pub probe: Option<fn(Probe)>,
-    /// Each running call holds a reference.
-    running: Arc<()>,
+    running: Pool<CALLS_MAX>,
 }
 
 #[derive(Debug)]
@@ -40,7 +43,7 @@ struct Other {
 
 impl Default for Datacenters {
     fn default() -> Datacenters {
-        Datacenters { own: DEFAULT.into(), others: Vec::new(), probe: None, running: Arc::default() }
+        Datacenters { own: DEFAULT.into(), others: Vec::new(), probe: None, running: Pool::default() }
     }
 }
 
@@ -151,15 +154,23 @@ impl Datacenters {
         Some(Call { to, bytes })
     }
 
-    /// If too many calls run already, the ticket ends at once without an answer.
-    pub fn start(&self, calls: Calls, now: Nanos) -> Ticket {
+    /// If the client has used its share of the slots, the ticket ends at once without an answer. All clients without a token have
+    /// one share together. Only the other datacenter can verify a token, so the client's address has a share too.
+    pub fn start(&self, calls: Calls, token: &str, from: IpAddr, now: Nanos) -> Ticket {
         let ticket = Ticket { answer: Arc::default(), since: now };
-        if let Some(probe) = self.probe.filter(|_| Arc::strong_count(&self.running) <= CALLS_MAX) {
-            let (answer, _running) = (Arc::downgrade(&ticket.answer), self.running.clone());
+        let accounts = [token, &from.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
+        if let Some((probe, _running)) = self.probe.zip(self.running.take(accounts)) {
+            let answer = Arc::downgrade(&ticket.answer);
             let talk =
                 Caller { calls, server: 0, failed: 0, waited: None, inbox: Vec::new(), answer, _running };
             let reach = Reach { is_local: true, ..Reach::default() };
-            probe(Probe { talk: Box::new(talk), timeout: STEP, reach, done: Box::new(|_, _| {}) });
+            probe(Probe {
+                talk: Box::new(talk),
+                timeout: STEP,
+                reach,
+                cancel: None,
+                done: Box::new(|_, _| {}),
+            });
         }
         ticket
     }
@@ -174,7 +185,7 @@ struct Caller {
     waited: Option<Nanos>,
     inbox: Vec<u8>,
     answer: Weak<Mutex<Option<Answer>>>,
-    _running: Arc<()>,
+    _running: Slot,
 }
 
 const DONE: Step = Step::Done("", String::new());

@@ -52,6 +52,8 @@ fn is_set(value: &Value) -> bool {
 pub struct Registrant {
     /// Its checks may probe the server's loopback.
     pub is_local: bool,
+    /// A hash that identifies its token, if ACLs are on.
+    pub client: Option<u64>,
 }
 
 impl Registrant {
@@ -115,6 +117,9 @@ impl Definition {
 
     /// Records the registrant in the probe's settings.
     pub fn registered_by(mut self, by: Registrant) -> Definition {
+        if let Some(client) = by.client.filter(|_| self.is_probe()) {
+            self.probe.push_str(&format!(r#","Client":{client}"#));
+        }
         if by.is_local && !self.probe.is_empty() {
             self.probe.push_str(r#","Local":true"#);
         }

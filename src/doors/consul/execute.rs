@@ -44,6 +44,11 @@ pub fn execute(
     prepared: &Prepared<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
+    let own = prepared
+        .token()
+        .map(|token| Context::new(context.config, context.standing).by(token, state))
+        .transpose()?;
+    let context = own.as_ref().unwrap_or(context);
     let limit = request.param("limit").filter(|text| !text.is_empty()).unwrap_or("0".into());
     let limit: i64 = limit.parse().map_err(|_| {
         Refused::new(500, format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))

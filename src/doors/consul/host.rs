@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use quorate_base::sum::hash128;
+use quorate_base::sum::{hash64, hash128};
 use quorate_base::{ClusterId, NodeId};
 use quorate_door::{Standing, secret};
 use quorate_realms::Member;
@@ -78,7 +78,10 @@ impl Context<'_> {
     pub fn registrant(&self, request: &Request) -> Registrant {
         // The address only says which host the caller means by `localhost`. Without ACLs, all callers have all ACL permissions.
         let is_here = request.via == Via::Direct && self.is_own(request.from());
-        Registrant { is_local: is_here && (self.config.guard == Guard::Off || self.is_operator(request)) }
+        Registrant {
+            is_local: is_here && (self.config.guard == Guard::Off || self.is_operator(request)),
+            client: self.by.map(|by| hash64(&by.token)),
+        }
     }
 
     fn is_own(&self, from: IpAddr) -> bool {

@@ -61,6 +61,7 @@ mod methods;
 mod operator;
 mod ops;
 mod policies;
+mod pool;
 mod prepared;
 mod probes;
 mod progress;

@@ -74,7 +74,7 @@ impl<'a> Prepared<'a> {
             datacenters.call(
                 to,
                 &format!("{REMOTE}?failovers={nth}&{params}"),
-                &[("X-Consul-Token", token)],
+                &[("X-Consul-Token", self.token().unwrap_or(token))],
                 body.as_bytes(),
             )
         });
@@ -93,6 +93,11 @@ impl<'a> Prepared<'a> {
 
     fn texts(&self, name: &str) -> impl Iterator<Item = &str> {
         self.body["Service"][name].as_array().into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    /// The query's own token. It replaces the caller's when the query runs.
+    pub fn token(&self) -> Option<&str> {
+        self.body.get("Token")?.as_str().filter(|token| !token.is_empty())
     }
 
     pub fn service(&self) -> &str {

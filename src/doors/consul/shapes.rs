@@ -179,7 +179,7 @@ pub const AUTOPILOT: &[Field] = &[
     field("UpgradeVersionTag", Text),
 ];
 
-/// A probe's settings: see `definitions`. The server's own `Local` field is left out, so that clients cannot set it.
+/// A probe's settings: see `definitions`. The fields `Local` and `Client` are left out, so that clients cannot set them.
 pub const PROBE: &[Field] = &[
     field("Kind", Text),
     field("Interval", OmitEmpty(&Span)),

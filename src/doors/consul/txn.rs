@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use crate::catalog::{CheckParts, ServiceParts};
 use crate::context::Context;
 use crate::cursor::ListCursor;
+use crate::definitions::Registrant;
 use crate::json::{Object, put_list};
 use crate::kv::VALUE_MAX;
 use crate::lists::{BYTES, SCANS};
@@ -99,7 +100,9 @@ fn read(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<Parse
             "KV" => read_key(verb, fields, ops)?,
             "Node" => read_node(verb, fields, context.datacenter(), ops)?,
             "Service" => read_service(verb, fields, ops)?,
-            _ => read_check(verb, fields, ops)?,
+            _ => {
+                read_check(verb, fields, Registrant { is_local: false, ..context.registrant(request) }, ops)?
+            }
         };
         failures.extend(done.err().map(|why| (nth as u32, why)));
     }
@@ -168,10 +171,10 @@ fn read_service(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> Parse
     Ok(Ok(()))
 }
 
-fn read_check(verb: Verb, fields: &Map<String, Value>, ops: &mut Ops) -> ParsedOp {
+fn read_check(verb: Verb, fields: &Map<String, Value>, by: Registrant, ops: &mut Ops) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
     let node = shapes::text(&check, "Node").map_err(decode_error)?;
-    let parts = CheckParts::read(&check, Default::default())?;
+    let parts = CheckParts::read(&check, by)?;
     let mut record = parts.record(&check)?;
     record.modify = modify;
     ops.push(&Op::Check(verb, node, record));

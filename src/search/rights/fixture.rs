@@ -193,7 +193,10 @@ impl Owner<'_> {
         for zone in [VAULT, READ_ONLY] {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": VAULT, "IgnoreCheckIDs": [secret_of(zone)] });
-            let query = json!({ "Name": zone, "Token": Role::Owner.account().secret, "Service": service });
+            self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
+            // A query lends its token to every caller, so this one names a service without instances.
+            let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
+            let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
             self.consul("POST", "query", query)?;
         }
         Ok(())

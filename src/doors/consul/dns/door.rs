@@ -89,7 +89,7 @@ impl Dns {
             _ => None,
         };
         match calls {
-            Some(calls) if self.remote.has_room() => {
+            Some(calls) if self.remote.has_room(&to) => {
                 self.remote.start(calls, question, to, config, cx.now);
                 return None;
             }
@@ -177,7 +177,7 @@ impl Dns {
             Destination::Datagram(to) => {
                 crowd.speak(|cx| cx.send_datagram(LISTENER, to, |out| out.extend_from_slice(answer)));
             }
-            Destination::Connection(conn) => {
+            Destination::Connection(conn, _) => {
                 crowd.visit(conn, |session, cx| session.respond(cx, answer));
             }
         }
@@ -206,8 +206,8 @@ impl Door for Dns {
         datagrams: true,
     }];
 
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, _: SocketAddr, _: Option<&Identity>) -> Session {
-        Session::open(cx)
+    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
+        Session::open(cx, from.ip())
     }
 
     fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
@@ -232,7 +232,7 @@ impl Door for Dns {
                         cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(STATE));
                         session.question = Some(question);
                     } else if let Some(answer) =
-                        self.reply(cx, question, Destination::Connection(cx.conn), None)
+                        self.reply(cx, question, Destination::Connection(cx.conn, session.from), None)
                     {
                         session.respond(cx, &answer);
                     }
@@ -270,7 +270,9 @@ impl Door for Dns {
         let (Some(question), Answer::Catalog(state)) = (session.question.take(), answer) else {
             return cx.hang_up("the catalog cannot be read");
         };
-        if let Some(answer) = self.reply(cx, question, Destination::Connection(cx.conn), Some(state)) {
+        if let Some(answer) =
+            self.reply(cx, question, Destination::Connection(cx.conn, session.from), Some(state))
+        {
             session.respond(cx, &answer);
         }
     }

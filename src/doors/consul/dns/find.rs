@@ -57,9 +57,14 @@ impl Finder {
         now: Nanos,
         rng: &mut Rng,
     ) -> Found<'_> {
+        let prepared = match lookup {
+            Lookup::Prepared(name) => Prepared::find(state, name).ok().flatten(),
+            _ => None,
+        };
         let mut by = config.by;
         if let Some(by) = &mut by
-            && let secret = config.token.get()
+            && let secret =
+                prepared.as_ref().and_then(Prepared::token).map_or_else(|| config.token.get(), String::from)
             && !secret.is_empty()
         {
             let Some(token) = state.grant_named(Kind::Token, &secret) else { return Found::Nothing };
@@ -101,8 +106,8 @@ impl Finder {
                     None => Found::Nothing,
                 }
             }
-            Lookup::Prepared(name) => match Prepared::find(state, name) {
-                Ok(Some(prepared)) => {
+            Lookup::Prepared(name) => match prepared {
+                Some(prepared) => {
                     let (mut all, ttl) = self.execute(name, &prepared, state, config, now, rng);
                     all.retain(is_seen);
                     Found::Instances { all, ttl }

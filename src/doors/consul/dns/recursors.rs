@@ -1,7 +1,7 @@
 //! Forwards queries for other domains to upstream servers, with a concurrency limit and a timeout.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
@@ -22,7 +22,16 @@ const TIMEOUT: Nanos = Nanos(2_000_000_000);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
     Datagram(Ends),
-    Connection(ConnId),
+    Connection(ConnId, IpAddr),
+}
+
+impl Destination {
+    pub fn address(&self) -> IpAddr {
+        match self {
+            Destination::Datagram(ends) => ends.remote.ip(),
+            Destination::Connection(_, from) => *from,
+        }
+    }
 }
 
 pub struct Waiting {
@@ -43,7 +52,7 @@ impl Waiting {
     pub fn new(question: Question, to: Destination, alias: Option<Alias>) -> Box<Waiting> {
         let query = match (&alias, to) {
             (Some(alias), _) => build_query(&alias.name, &question),
-            (None, Destination::Connection(_)) => build_query(&question.name, &question),
+            (None, Destination::Connection(..)) => build_query(&question.name, &question),
             (None, Destination::Datagram(_)) => question.bytes().to_vec(),
         };
         Box::new(Waiting { question, to, alias, query, failed: 0, server: 0, until: Nanos(0) })

@@ -56,12 +56,14 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub fn has_room(&self) -> bool {
-        self.waiting.len() < WAITING_MAX
+    /// An address may have as many waiting queries as there are free places.
+    pub fn has_room(&self, to: &Destination) -> bool {
+        let own = self.waiting.iter().filter(|(.., other)| other.address() == to.address()).count();
+        self.waiting.len() + own < WAITING_MAX
     }
 
     pub fn start(&mut self, calls: Calls, question: Question, to: Destination, config: &Config, now: Nanos) {
-        self.waiting.push((config.datacenters.start(calls, now), question, to));
+        self.waiting.push((config.datacenters.start(calls, "", to.address(), now), question, to));
         self.next_poll = now;
     }
 

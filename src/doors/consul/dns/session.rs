@@ -1,5 +1,7 @@
 //! A DNS connection over TCP. Its length-prefixed queries are answered in order.
 
+use std::net::IpAddr;
+
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
 use quorate_door::{Cx, Numbered};
@@ -11,17 +13,17 @@ pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
 /// A connection is closed after this time without a complete query.
 const IDLE: Nanos = Nanos(10_000_000_000);
 
-#[derive(Default)]
 pub struct Session {
+    pub(super) from: IpAddr,
     /// The query that is waiting for the catalog.
     pub(super) question: Option<Question>,
     pub(super) is_busy: bool,
 }
 
 impl Session {
-    pub fn open(cx: &mut Cx<'_>) -> Session {
+    pub fn open(cx: &mut Cx<'_>, from: IpAddr) -> Session {
         cx.alarm(cx.now.plus(IDLE));
-        Session::default()
+        Session { from, question: None, is_busy: false }
     }
 
     pub fn respond(&mut self, cx: &mut Cx<'_>, message: &[u8]) {

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 
+use super::depth::check_depth;
 use crate::agent::checks;
 use crate::agent::services::Registration;
 use crate::catalog::ServiceParts;
@@ -43,6 +44,7 @@ impl Change {
     pub fn read(path: &str, query: &str, body: &[u8]) -> Result<Option<Change>, Refused> {
         let change = match path.strip_prefix("/v1/agent/").and_then(|rest| rest.split_once('/')) {
             Some(("service", "register")) => {
+                check_depth(body)?;
                 let Registration { service, checks } = Registration::read(body)?;
                 let id = ServiceParts::read(&service, "Name")?.id.to_owned();
                 let of_service = |(one, _): (Object, _)| {
@@ -60,6 +62,7 @@ impl Change {
                 }
             }
             Some(("check", "register")) => {
+                check_depth(body)?;
                 let object = decode(body)?;
                 checks::definition_of(&object)?;
                 let service = shapes::text(&object, "ServiceID").map_err(decode_error)?;

@@ -2,9 +2,11 @@
 //! probes, and computes the calls that make the catalog agree with it. The root crate has the agent's sockets and threads.
 
 mod change;
+mod depth;
 mod registry;
 
 pub use change::Change;
+pub use depth::without_deep_values;
 pub use registry::{Call, Registry};
 
 pub use crate::agent::read_token;

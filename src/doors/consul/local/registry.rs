@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use quorate_base::Nanos;
 use quorate_base::sum::hash64;
-use quorate_door::probe::Talk;
+use quorate_door::probe::{Probe, Reach};
 use quorate_realms::catalog::records::{self, CRITICAL};
 use quorate_wire::http1::encoded;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::change::{Change, is_script};
+use super::depth::without_deep_values;
 use crate::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use crate::definitions::{Definition, Registrant};
 use crate::probes::plan::Plan;
-use crate::probes::watch::Watch;
+use crate::probes::watch::{Threads, Watch};
 use crate::shapes;
 
 /// A `PUT` for a server.
@@ -34,6 +35,8 @@ pub struct Registry {
     /// The number of probes started.
     #[serde(skip)]
     started: u64,
+    #[serde(skip)]
+    threads: Threads,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -80,7 +83,8 @@ fn by_id(listing: &Value) -> BTreeMap<String, &Value> {
 impl Registry {
     /// Reads what `save` has written. Script checks are dropped unless clients may still register them.
     pub fn load(bytes: &[u8], allows_scripts: bool) -> Result<Registry, String> {
-        let mut registry: Registry = serde_json::from_slice(bytes).map_err(|why| why.to_string())?;
+        let mut registry: Registry =
+            serde_json::from_slice(&without_deep_values(bytes)).map_err(|why| why.to_string())?;
         registry.checks.retain(|_, check| allows_scripts || !is_script(&check.body));
         Ok(registry)
     }
@@ -157,13 +161,20 @@ impl Registry {
         definition.is_some_and(|definition| definition.is_ok_and(|definition| definition.is_probe()))
     }
 
-    /// Starts the probes that are due. `start` gets each one's number and timeout.
-    pub fn start_probes(&mut self, now: Nanos, mut start: impl FnMut(u64, Box<dyn Talk>, Nanos)) {
+    /// Returns the probes that are due. `done` gets each one's number, status and output.
+    pub fn due_probes(
+        &mut self,
+        now: Nanos,
+        done: impl FnOnce(u64, &'static str, String) + Clone + Send + 'static,
+    ) -> Vec<Probe> {
+        let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
             let watch = check.watch.get_or_insert_with(|| {
-                let definition = Definition::read(&check.body)
-                    .unwrap_or_default()
-                    .registered_by(Registrant { is_local: true });
+                let definition =
+                    Definition::read(&check.body).unwrap_or_default().registered_by(Registrant {
+                        is_local: true,
+                        client: Some(hash64(check.token.as_bytes())),
+                    });
                 let plan = Plan::read(&definition.probe, "", "", true);
                 let first = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
                 Watch::new(
@@ -176,10 +187,14 @@ impl Registry {
             });
             if watch.next <= now && watch.in_flight.is_none() {
                 self.started += 1;
-                watch.in_flight = Some(self.started);
-                start(self.started, watch.plan.protocol.talk(), watch.plan.timeout);
+                let (number, done) = (self.started, done.clone());
+                let reach = Reach { is_local: true, ..Reach::default() };
+                probes.extend(watch.start(&self.threads, now, number, reach, move |status, output| {
+                    done(number, status, output)
+                }));
             }
         }
+        probes
     }
 
     /// Records the result of a probe. Returns true if a server has to be told.

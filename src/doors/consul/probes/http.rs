@@ -34,7 +34,7 @@ pub struct Http {
 pub struct Url {
     is_tls: bool,
     pub host: String,
-    port: u16,
+    pub port: u16,
     path: String,
 }
 

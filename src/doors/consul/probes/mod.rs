@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 use quorate_base::planted::{self, Bug};
 use quorate_base::sum::hash128;
 use quorate_base::{Nanos, NodeId};
-use quorate_door::probe::{Probe, Reach};
+use quorate_door::probe::Reach;
 use quorate_door::{Crowd, Cx, Level, Standing};
 use quorate_realms::catalog::ops::{Op, WRITE};
 use quorate_realms::catalog::owners::owners;
@@ -31,7 +31,7 @@ use quorate_realms::catalog::{LEVEL, STATE, State};
 use quorate_state::RealmId;
 
 use self::plan::Plan;
-use self::watch::Watch;
+use self::watch::{Threads, Watch};
 use crate::config::{Config, Guard};
 use crate::context::Context;
 use crate::definitions::OUTPUT_MAX;
@@ -76,6 +76,7 @@ pub struct Maintainer {
     alias_scan: Option<(Arc<State>, Key)>,
     /// The number of probes started.
     started: u64,
+    threads: Threads,
     /// Counts of commands with results: submitted, completed, and completed before the last read of the catalog.
     submitted: u64,
     completed: u64,
@@ -295,12 +296,14 @@ impl Maintainer {
             let Some(watch) = self.watches.get_mut(&key) else { continue };
             self.started += 1;
             let (number, found) = (self.started, config.found.clone());
-            watch.in_flight = Some(number);
             let is_own = self.is_on_loopback || names(&key).0.eq_ignore_ascii_case(&self.own);
             let reach = Reach { is_local: watch.plan.is_local && is_own, nets: config.nets.clone() };
-            let (talk, timeout) = (watch.plan.protocol.talk(), watch.plan.timeout);
-            let done = move |status, output| found.put(ProbeResult { key, number, status, output });
-            (world.probe)(Probe { talk, timeout, reach, done: Box::new(done) });
+            let own = key.clone();
+            let done = move |status, output| found.put(ProbeResult { key: own, number, status, output });
+            match watch.start(&self.threads, now, number, reach, done) {
+                Some(probe) => (world.probe)(probe),
+                None => _ = self.queue.insert((watch.next, key)),
+            }
         }
     }
 

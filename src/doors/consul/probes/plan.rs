@@ -1,6 +1,7 @@
 //! Parses a probe's settings from the check's record.
 
 use quorate_base::Nanos;
+use quorate_base::sum::hash64;
 use quorate_door::probe::Place;
 use serde_json::{Map, Value};
 
@@ -23,6 +24,10 @@ pub struct Plan {
     pub timeout: Nanos,
     /// See `Registrant::is_local`.
     pub is_local: bool,
+    /// A hash of the token that registered the check, or else of the name of its node.
+    pub client: u64,
+    /// A hash of the host and port that it probes, or of its program.
+    pub target: u64,
     /// The number of consecutive results needed to change to passing, warning and critical.
     pub successes: u64,
     pub warnings: u64,
@@ -101,7 +106,13 @@ impl Plan {
             (if of.is_empty() { node.into() } else { of }, string("AliasService"))
         });
         let (warnings, failures) = (number("FailuresBeforeWarning"), number("FailuresBeforeCritical"));
+        let endpoint = match Url::parse(&target) {
+            Some(url) => (instead(&url.host).unwrap_or(url.host), url.port),
+            None => (place.host.clone(), place.port),
+        };
         Plan {
+            client: object.get("Client").and_then(Value::as_u64).unwrap_or_else(|| hash64(node.as_bytes())),
+            target: hash64(format!("{endpoint:?} {:?}", args.first()).as_bytes()),
             interval: if kind == "host" { HOST_INTERVAL } else { span("Interval") },
             timeout,
             is_local,

@@ -1,17 +1,25 @@
 //! Tracks one check that this server runs, and decides which probe results to write.
 
 use quorate_base::Nanos;
+use quorate_base::sum::hash64;
+use quorate_door::probe::{CancelGuard, Probe, RUNNING_MAX, Reach};
 use quorate_realms::catalog::records::{CRITICAL, Check};
 
 use super::plan::Plan;
 use crate::host::ALIVE;
+use crate::pool::Pool;
 
 /// The minimum interval between writes that change only the output.
 const OUTPUT_PAUSE: Nanos = Nanos(300_000_000_000);
 /// A host counts as dead after it has been unreachable for this long.
 const SILENCE: Nanos = Nanos(10_000_000_000);
 
-#[derive(Debug)]
+/// A check that gets no thread tries again after one to two times this.
+const RETRY: Nanos = Nanos(500_000_000);
+
+/// The threads that run probes. Each probe is charged to the client that registered its check, and to its target.
+pub type Threads = Pool<RUNNING_MAX>;
+
 pub struct Watch {
     /// The probe's settings and the node's address. If either changes, tracking starts afresh.
     pub probe: String,
@@ -21,6 +29,8 @@ pub struct Watch {
     pub next: Nanos,
     /// The number of the probe in flight. Results with another number belong to an earlier definition.
     pub in_flight: Option<u64>,
+    /// Cancels the probe in flight when the check is removed or changed.
+    guard: CancelGuard,
     successes: u64,
     failures: u64,
     /// The status and output in the catalog. `since` is the time of this server's last write.
@@ -40,6 +50,7 @@ impl Watch {
             address: address.into(),
             next,
             in_flight: None,
+            guard: CancelGuard::default(),
             // The first result takes effect at once.
             successes: plan.successes,
             failures: plan.failures,
@@ -50,6 +61,28 @@ impl Watch {
             last_seen: now,
             submitted: 0,
         }
+    }
+
+    /// Returns the probe to run, which has this number. If there is no thread for it, postpones `next` instead.
+    pub fn start(
+        &mut self,
+        threads: &Threads,
+        now: Nanos,
+        number: u64,
+        reach: Reach,
+        done: impl FnOnce(&'static str, String) + Send + 'static,
+    ) -> Option<Probe> {
+        let Some(slot) = threads.take([self.plan.client, self.plan.target]) else {
+            self.next = now.plus(Nanos(RETRY.0 + hash64(&number.to_le_bytes()) % RETRY.0));
+            return None;
+        };
+        self.in_flight = Some(number);
+        let done = Box::new(move |status, output| {
+            drop(slot);
+            done(status, output);
+        });
+        let cancel = Some(self.guard.cancel());
+        Some(Probe { talk: self.plan.protocol.talk(), timeout: self.plan.timeout, reach, cancel, done })
     }
 
     /// Adopts the status and output from the catalog.

@@ -278,7 +278,7 @@ impl Session {
                 return cx.alarm(cx.now.plus(span));
             }
             Ok(Progress::Forward(calls)) => {
-                let ticket = lane.config.datacenters.start(*calls, cx.now);
+                let ticket = lane.config.datacenters.start(*calls, &request.token, self.from, cx.now);
                 return self.await_forwarded(lane, cx, Box::new((ticket, *request, reply)));
             }
             Ok(Progress::Wait(notices)) => {

@@ -1,14 +1,18 @@
 //! Tests that privileges come from tokens, and that no client takes all of a shared pool.
 
-use quorate_base::ConnId;
-use quorate_doors::consul::Config;
+use quorate_base::{ConnId, Rng};
+use quorate_doors::consul::datacenters::Datacenters;
+use quorate_doors::consul::local::{Change, Registry};
 use quorate_doors::consul::rights::Guard;
 use quorate_doors::consul::secrets::Secrets;
+use quorate_doors::consul::{Config, dns};
 use quorate_doors::probe::{Event, Step};
+use quorate_realms::catalog::STATE;
+use quorate_realms::catalog::rights::{ANONYMOUS, By};
 use serde_json::json;
 
 use super::probes::wait;
-use super::{config, connect, guarded, heard, parse};
+use super::{PROBES, config, connect, guarded, heard, parse};
 use crate::world::World;
 
 const TENANT: &str = "11111111-1111-1111-1111-111111111111";
@@ -91,4 +95,84 @@ fn without_acls_scripts_and_leave_need_the_admin_token() {
         assert_eq!(ask(&mut world, conn, token, REGISTER, SCRIPT).0 == 200, may, "{token}");
         assert_eq!(ask(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200, may, "{token}");
     }
+}
+
+#[test]
+fn a_client_with_many_slow_checks_leaves_threads_for_others() {
+    let (mut world, conn) = with_tenant(config());
+    let register = |world: &mut World, token: &str, nth: u32| {
+        let definition = json!({ "TCP": format!("10.0.0.9:{nth}"), "Interval": "1s", "Timeout": "1h" });
+        let body = json!({ "Node": format!("n{nth}"), "Address": "10.0.0.9", "Check": { "Name": "c", "Definition": definition } });
+        assert_eq!(ask(world, conn, token, "PUT /v1/catalog/register", &body.to_string()).0, 200);
+    };
+    (1..=300).for_each(|nth| register(&mut world, TENANT, nth));
+    let slow = wait(&mut world, conn, 2);
+    assert!((100..128).contains(&slow.len()), "{}", slow.len());
+    register(&mut world, "root", 301);
+    let other = wait(&mut world, conn, 2);
+    assert_eq!(other.len(), 1);
+    ask(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
+    wait(&mut world, conn, 1);
+    let cancelled = [&slow[0], &other[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
+    assert_eq!(cancelled, [false, true]);
+    drop(slow);
+    assert!(wait(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
+}
+
+#[test]
+fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
+    let mut datacenters = Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap();
+    datacenters.probe = config().world.map(|world| world.probe);
+    let (mut world, conn) = with_tenant(Config { datacenters, ..config() });
+    let query = "GET /v1/kv/a?dc=dc2&index=9&wait=10m";
+    for slot in 2..1100 {
+        world.from = ([127, 0, 0, slot as u8 % 50], 1).into();
+        let anonymous = connect(&mut world, slot);
+        send(&mut world, anonymous, "", query, "");
+    }
+    world.settle();
+    let _running = PROBES.take();
+    send(&mut world, conn, TENANT, query, "");
+    assert_eq!((heard(&mut world, conn), PROBES.take().len()), (String::new(), 1));
+}
+
+#[test]
+fn a_prepared_query_runs_with_its_own_token() {
+    let (mut world, conn) = with_tenant(config());
+    ask(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
+    let (powerless, unknown) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
+    ask(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": powerless }).to_string());
+    for (name, own, caller, wanted) in [
+        ("a", TENANT, "", (200, true)),
+        ("b", "", "", (200, false)),
+        ("c", &powerless, "root", (200, false)),
+        ("d", &unknown, "root", (403, false)),
+    ] {
+        let query = json!({ "Name": name, "Token": own, "Service": { "Service": "web" } });
+        assert_eq!(ask(&mut world, conn, "root", "POST /v1/query", &query.to_string()).0, 200);
+        let (status, body) = ask(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
+        assert_eq!((status, body.contains("node-1")), wanted, "{name}: {body}");
+
+        let config =
+            dns::Config { by: Some(By { token: ANONYMOUS, is_open: false }), ..dns::Config::default() };
+        let (state, mut finder) = (world.machine.catalog(&[STATE]), dns::find::Finder::default());
+        let found =
+            finder.find(&dns::Lookup::Prepared(name.into()), &state, &config, world.now, &mut Rng::new(1));
+        assert_eq!(
+            matches!(found, dns::Found::Instances { all, .. } if !all.is_empty()),
+            wanted.1,
+            "{name} in DNS"
+        );
+    }
+}
+
+/// Regression: the agent's file adds three levels to a registration, which exceeded the limit of the JSON parser.
+#[test]
+fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
+    let service = format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
+    let saved = format!(
+        r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#
+    );
+    assert!(Registry::load(saved.as_bytes(), false).unwrap().has_target(&Change::DropService("web".into())));
+    assert_eq!(Change::read("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
 }

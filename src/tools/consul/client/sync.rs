@@ -4,8 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_doors::consul::local::Call;
-use quorate_doors::probe::{Probe, Reach};
+use quorate_doors::consul::local::{Call, without_deep_values};
 use quorate_drive as drive;
 use serde_json::Value;
 
@@ -51,21 +50,15 @@ impl Chores {
 }
 
 pub fn probe(agent: &Arc<Agent>) {
+    let shared = agent.clone();
+    let done = move |number, status, output: String| {
+        if lock(&shared.registry).on_probed(drive::now(), number, status, &output) {
+            shared.chores.add(Chore::Report);
+        }
+    };
     loop {
-        lock(&agent.registry).start_probes(drive::now(), |number, talk, timeout| {
-            let agent = agent.clone();
-            let done = move |status, output: String| {
-                if lock(&agent.registry).on_probed(drive::now(), number, status, &output) {
-                    agent.chores.add(Chore::Report);
-                }
-            };
-            drive::probe(Probe {
-                talk,
-                timeout,
-                reach: Reach { is_local: true, ..Reach::default() },
-                done: Box::new(done),
-            });
-        });
+        let due = lock(&agent.registry).due_probes(drive::now(), done.clone());
+        due.into_iter().for_each(drive::probe);
         std::thread::sleep(PROBE_TICK);
     }
 }
@@ -90,7 +83,7 @@ pub fn once(agent: &Agent, _changing: &MutexGuard<'_, ()>) -> Option<()> {
     }
     let read = |line| {
         let whole = agent.servers.call(line, &agent.own_token(), b"").filter(|whole| whole.status == 200)?;
-        serde_json::from_slice::<Value>(&whole.body).ok()
+        serde_json::from_slice::<Value>(&without_deep_values(&whole.body)).ok()
     };
     let (services, checks) = (read("GET /v1/agent/services")?, read("GET /v1/agent/checks")?);
     let mut registry = lock(&agent.registry);
