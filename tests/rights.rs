@@ -277,3 +277,23 @@ fn without_configured_rights_data_and_changes_need_the_admin_token() {
     let log = get(node.admin, "/log");
     assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
 }
+
+/// Regression: a process on loopback, where no limit per address applies, could take all connections and keep other clients out.
+#[test]
+fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
+    let (scratch, etcd) = (scratch(), free_port());
+    let node =
+        Server::start(scratch.path(), &["--zk", "off", "--etcd", &etcd.to_string(), "--connections", "32"]);
+    within(PATIENCE, || get(node.admin, "/readyz").contains("200 OK").then_some(()))
+        .expect("the node is ready");
+    let is_served = |mut stream: &TcpStream| {
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").is_ok()
+            && stream.read(&mut [0; 4096]).is_ok_and(|length| length > 0)
+    };
+    let connect = |nth| Some(TcpStream::connect(etcd).unwrap()).filter(|new| is_served(new)).ok_or(nth);
+    let all: Vec<TcpStream> =
+        (0..200).map(connect).collect::<Result<_, _>>().expect("each new client is served");
+    let open: Vec<usize> = (0..200).filter(|nth| is_served(&all[*nth])).collect();
+    assert_eq!(open, Vec::from_iter((0..28).chain(196..200)));
+}

@@ -21,7 +21,7 @@ pub struct Setup {
     pub dir: Option<Arc<Dir>>,
     pub bell: Arc<Doorbell>,
     pub counters: Arc<LoopCounters>,
-    /// Client connections above this number are closed at once.
+    /// The maximum number of client connections.
     pub connections_max: usize,
     /// Receive buffers that all connections share; a power of two.
     pub buffers: u16,

@@ -151,6 +151,11 @@ impl EventLoop {
         let party = if at == Listener::PEERS { Party::Peer } else { Party::Client };
         if party == Party::Client {
             socket::hold_little(fd.as_fd());
+            if let Some(evicted) = self.sockets.evict() {
+                self.counters.accepts_refused.add(1);
+                self.sockets.at(evicted).held = Vec::new();
+                self.end(now, evicted, Ended::Broken, station);
+            }
         }
         if party == Party::Peer && self.sockets.is_full(party) {
             self.end_a_farewell();

@@ -2,7 +2,11 @@
 //!
 //! A slot is reused only when the kernel has completed all requests of its last connection. So the slot's number alone tells
 //! which connection a completion belongs to.
+//!
+//! Clients that fill the table must not keep others out, and on loopback or behind a proxy all clients have one address. So when
+//! the table is full, a new client replaces the oldest of those that came while it was nearly full. Earlier connections stay.
 
+use std::collections::VecDeque;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use quorate_base::ConnId;
@@ -10,6 +14,9 @@ use quorate_base::ports::Ended;
 
 use crate::setup::PEERS_MAX;
 use crate::socket::RawAddr;
+
+/// The maximum number of evicted connections that wait for their last completions. Each still has a descriptor.
+const EVICTED_MAX: usize = 64;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -31,6 +38,8 @@ pub enum Party {
     Client,
     /// Another node, or any connection at the peer port.
     Peer,
+    /// A client whose place a new one has taken.
+    Evicted,
 }
 
 #[derive(Default)]
@@ -70,14 +79,22 @@ impl Socket {
 pub struct Sockets {
     slots: Vec<Socket>,
     free: Vec<u32>,
-    /// The present numbers of client and peer connections, and their limits.
-    counts: [usize; 2],
-    max: [usize; 2],
+    /// The present numbers of connections of each party, and their limits.
+    counts: [usize; 3],
+    max: [usize; 3],
+    /// The clients that took the last eighth of the places, the oldest first. Some may have ended.
+    late: VecDeque<ConnId>,
 }
 
 impl Sockets {
     pub fn new(clients_max: usize) -> Sockets {
-        Sockets { slots: Vec::new(), free: Vec::new(), counts: [0; 2], max: [clients_max, PEERS_MAX] }
+        Sockets {
+            slots: Vec::new(),
+            free: Vec::new(),
+            counts: [0; 3],
+            max: [clients_max, PEERS_MAX, EVICTED_MAX],
+            late: VecDeque::new(),
+        }
     }
 
     pub fn is_full(&self, party: Party) -> bool {
@@ -101,7 +118,36 @@ impl Sockets {
         let socket = &mut self.slots[slot as usize];
         assert!(socket.phase == Phase::Free && socket.pending == 0);
         (socket.phase, socket.party, socket.fd) = (phase, party, Some(fd));
+        if party == Party::Client {
+            self.note_if_late(slot);
+        }
         Some(slot)
+    }
+
+    fn note_if_late(&mut self, slot: u32) {
+        let (count, max) = (self.counts[Party::Client as usize], self.max[Party::Client as usize]);
+        let eighth = max / 8;
+        if count > max - eighth {
+            self.late.push_back(self.name(slot));
+        }
+        if self.late.len() > 2 * eighth {
+            self.late.retain(|conn| self.slots[conn.slot as usize].generation == conn.generation);
+            self.late.drain(..self.late.len().saturating_sub(eighth));
+        }
+    }
+
+    /// Frees a client's place if all are taken. Returns the slot of the connection that the caller must end.
+    pub fn evict(&mut self) -> Option<u32> {
+        while self.is_full(Party::Client) && !self.is_full(Party::Evicted) {
+            let conn = self.late.pop_front()?;
+            if self.name(conn.slot) == conn {
+                self.at(conn.slot).party = Party::Evicted;
+                self.counts[Party::Client as usize] -= 1;
+                self.counts[Party::Evicted as usize] += 1;
+                return Some(conn.slot);
+            }
+        }
+        None
     }
 
     /// Closes the descriptor and frees the slot for the next generation.
