@@ -123,6 +123,10 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
+/// Indentation may add this many bytes, plus twice the length of the input. Lines beyond that are joined, because deeply nested
+/// JSON would grow several hundred times.
+const FREE_INDENT: usize = 64 << 10;
+
 /// Indents JSON for `?pretty`. The input may arrive in parts.
 #[derive(Default)]
 pub struct Indent {
@@ -131,10 +135,14 @@ pub struct Indent {
     is_escaped: bool,
     /// The previous byte was an opening bracket.
     is_open: bool,
+    /// The bytes of input so far, and of the indentation added to them.
+    read: usize,
+    added: usize,
 }
 
 impl Indent {
     pub fn put(&mut self, json: &[u8], is_last: bool, out: &mut Vec<u8>) {
+        self.read += json.len();
         for &byte in json {
             if self.in_text {
                 (self.in_text, self.is_escaped) =
@@ -164,7 +172,11 @@ impl Indent {
         }
     }
 
-    fn begin_line(&self, out: &mut Vec<u8>) {
+    fn begin_line(&mut self, out: &mut Vec<u8>) {
+        if self.added > FREE_INDENT + 2 * self.read {
+            return;
+        }
+        self.added += 1 + 4 * self.depth;
         out.push(b'\n');
         out.resize(out.len() + 4 * self.depth, b' ');
     }
