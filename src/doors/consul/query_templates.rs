@@ -1,8 +1,13 @@
 //! Templates of prepared queries: `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and `${match(N)}` in
 //! any text of the query's `Service`.
 
+use std::cell::Cell;
+
 use quorate_wire::pattern;
 use serde_json::Value;
+
+/// The most bytes that variables may add to one query.
+const EXPANDED_MAX: usize = 64 << 10;
 
 /// The values of the template variables for one requested name.
 pub struct Scope<'a> {
@@ -10,6 +15,8 @@ pub struct Scope<'a> {
     prefix: &'a str,
     name: &'a str,
     matches: Vec<&'a str>,
+    /// The bytes that variables have added so far.
+    expanded: Cell<usize>,
 }
 
 impl<'a> Scope<'a> {
@@ -20,7 +27,7 @@ impl<'a> Scope<'a> {
             let parts: Vec<&str> = all.iter().map(|part| part.map_or("", |part| part.as_str())).collect();
             parts
         });
-        Ok(Scope { prefix, name, matches: found.collect() })
+        Ok(Scope { prefix, name, matches: found.collect(), expanded: Cell::new(0) })
     }
 
     fn value(&self, expression: &str) -> Option<&'a str> {
@@ -50,7 +57,12 @@ impl<'a> Scope<'a> {
                 || format!("Bad format '{text}' in Service: only names and match(N) are allowed in ${{}}");
             let (expression, behind) = behind.split_once('}').ok_or_else(bad)?;
             out.push_str(before);
-            out.push_str(self.value(expression.trim()).ok_or_else(bad)?);
+            let value = self.value(expression.trim()).ok_or_else(bad)?;
+            self.expanded.set(self.expanded.get() + value.len());
+            if self.expanded.get() > EXPANDED_MAX {
+                return Err(format!("The template adds more than {EXPANDED_MAX} bytes; use a shorter name"));
+            }
+            out.push_str(value);
             rest = behind;
         }
         Ok(out + rest)
