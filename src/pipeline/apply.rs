@@ -280,6 +280,7 @@ impl Apply {
                 self.answer_waiting();
             }
             self.count_reads();
+            self.publish_users();
             due_at = self.propose_due();
         }
         self.save_some(now);
@@ -498,6 +499,7 @@ impl Apply {
 
     /// Sends one parcel to each edge that has to deliver changes, which come first, or outcomes.
     fn hand_out(&mut self, index: Index) {
+        self.publish_users();
         let changes = Arc::new(std::mem::take(&mut self.changes));
         for ((tx, _), outcomes) in self.lanes.edges.iter_mut().zip(&mut self.outcomes) {
             if outcomes.items.is_empty() && changes.items.is_empty() {

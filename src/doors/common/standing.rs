@@ -27,9 +27,16 @@ pub struct Pulse {
     pub heard: Counter,
     /// On the leader: the number of members that are in contact with it.
     pub followers: Counter,
+    /// 1 if authentication of the `kv` realm is on in the applied state.
+    pub has_users: Counter,
 }
 
 impl Standing {
+    /// Whether the `kv` realm requires a user, as far as this node has applied the log.
+    pub fn has_users(&self) -> bool {
+        self.pulse.has_users.read() != 0
+    }
+
     /// The time since the last contact with a leader, which indicates how stale this node's state may be.
     pub fn silence(&self, now: Nanos) -> Nanos {
         if self.leader == Some(self.me) { Nanos(0) } else { now.since(Nanos(self.pulse.heard.read())) }

@@ -122,10 +122,8 @@ impl Door for Etcd {
             });
         }
         let signs = self.config.jwt.is_some();
-        for (number, hash) in self.passwords.take(self.lane) {
-            if let Some((conn, stream)) = self.hashing.remove(&number) {
-                crowd.visit(conn, |session, cx| session.on_job_done(cx, stream, hash, signs));
-            }
+        for (caller, hash) in self.passwords.take(self.lane) {
+            crowd.visit(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, hash, signs));
         }
         while self.waits.has_woken() && crowd.has_time(0) {
             let Some((conn, stream)) = self.waits.next() else { break };

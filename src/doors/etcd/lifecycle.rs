@@ -3,6 +3,7 @@
 use quorate_base::Nanos;
 use quorate_door::{Cx, LISTS_MAX, Level};
 use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
 use quorate_wire::protobuf::within;
 
 use crate::codec::calls::{Method, Request};
@@ -21,6 +22,11 @@ use crate::state::users::USER_CACHE_TTL;
 const MESSAGE_MAX: usize = 2 << 20;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
+
+/// Whether a caller has no user although this node knows that authentication is on.
+fn is_unauthenticated(cx: &Cx<'_>, user: u32) -> bool {
+    user == 0 && cx.standing().has_users()
+}
 
 impl Session {
     pub(crate) fn on_request(
@@ -53,6 +59,7 @@ impl Session {
             next_id: 0,
             message: Vec::new(),
             phase: Phase::Receiving,
+            job: None,
         };
         conn.server.open(stream, end, call);
         if let Some(fault) = head.fault() {
@@ -172,6 +179,12 @@ impl Session {
         let conn = self.conn();
         conn.counts.on_request(method, message.len());
         cx.user = conn.server.call(stream).map_or(0, |call| call.user);
+        if method.sets_password() || is_unauthenticated(cx, cx.user) && method.logs_as_user() {
+            let Some(call) = conn.server.call(stream) else { return };
+            (call.message, call.phase) = (message.to_vec(), Phase::Checking);
+            // With authentication on, only root may ask the empty query. It is linearizable, because this node may lag.
+            return cx.read(RealmId::Kv, Level::Linearizable, u64::from(stream), |_| {});
+        }
         if let Err(refused) = self.execute(door, cx, stream, method, message) {
             self.fail(door, cx, stream, &refused);
         }

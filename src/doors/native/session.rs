@@ -168,6 +168,10 @@ impl Session {
     fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Refusal> {
         let archive = ops::Write::open(body).ok_or(Fault::Malformed)?;
         archive.check()?;
+        // This protocol has no users. The write of a session may be a repeat, whose outcome only the log knows.
+        if self.client == 0 && cx.standing().has_users() {
+            return Err(Status::UserEmpty.into());
+        }
         if self.client != 0 && request == 0 {
             return Err(Fault::Number.into());
         }

@@ -72,6 +72,14 @@ impl Apply {
         self.applied >= self.reads.opens_at
     }
 
+    /// Tells the doors whether authentication is on. It writes only a change, because they read it for every request.
+    pub(super) fn publish_users(&self) {
+        let has_users = self.is_open() && self.machine.kv().has_users();
+        if has_users != self.standing.has_users() {
+            self.standing.pulse.has_users.set(has_users.into());
+        }
+    }
+
     /// How many records a turn may look at for reads.
     pub fn set_read_visits(&mut self, visits: usize) {
         self.reads.visits = visits;

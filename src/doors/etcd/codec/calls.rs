@@ -78,6 +78,21 @@ impl Method {
             || matches!(self, Method::Health | Method::HealthWatch | Method::HealthList)
     }
 
+    /// Whether the method may hash a new password, which only root may ask for.
+    pub fn sets_password(self) -> bool {
+        matches!(self, Method::UserAdd | Method::UserChangePassword)
+    }
+
+    /// Whether the method is unary, writes to the log, and needs a user when authentication is on.
+    pub fn logs_as_user(self) -> bool {
+        use Method::*;
+        match self {
+            Put | Txn | DeleteRange | Compact | Grant | Revoke | TimeToLive => true,
+            Lock | Unlock | Campaign | Proclaim | Resign => true,
+            _ => METHODS[self as usize].1 == "etcdserverpb.Auth" && !self.is_open(),
+        }
+    }
+
     /// Whether the method changes the membership or the leader.
     pub fn is_of_members(self) -> bool {
         use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, MoveLeader};

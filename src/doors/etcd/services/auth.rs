@@ -6,16 +6,25 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_wire::protobuf::{fields, put_bytes, put_field, put_message, put_number};
 
 use crate::codec::calls::Method;
-use crate::codec::grpc::{Refusal, code, refusal};
+use crate::codec::grpc::{Refusal, TOO_LARGE, code, refusal};
 use crate::codec::records::Header;
 use crate::jwt::{Claims, Jwt};
-use crate::passwords::Job;
+use crate::passwords::{Caller, Job};
 use crate::realm::{LOGIN, auth_command};
 use crate::state::lane::Etcd;
 use crate::state::session::Session;
 
 /// The cost of verifying a signature, as the number of bytes that take equally long to write.
 const SIGNATURE: usize = 64 << 10;
+
+/// No simple token is this long, so the log needs only this much of a token to reject it.
+const TOKEN_MAX: usize = 128;
+/// The maximum size of a login request. Its name enters the log before the caller is known.
+const LOGIN_MAX: usize = 4 << 10;
+
+fn resolve(token: &[u8]) -> Act {
+    Act::Resolve { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
+}
 
 /// Returns the string fields 1 to `N` of a request.
 fn texts<const N: usize>(message: &[u8]) -> [Vec<u8>; N] {
@@ -102,12 +111,11 @@ impl Session {
             (_, None) => (0, None),
             (_, Some(token)) => match (door.tokens.user(token, cx.now), &door.config.jwt) {
                 (Some(user), _) => (user, None),
-                (None, None) => (0, Some(Act::Resolve { token: token.to_vec() })),
+                (None, None) => (0, Some(resolve(token))),
                 (None, Some(jwt)) => {
                     cx.spend(SIGNATURE);
                     let named = |claims: Claims| Act::Who { name: claims.username.into_bytes(), hash: None };
-                    let unknown = || Act::Resolve { token: token.to_vec() };
-                    (0, Some(jwt.read(token).map_or_else(unknown, named)))
+                    (0, Some(jwt.read(token).map_or_else(|| resolve(token), named)))
                 }
             },
         }
@@ -121,6 +129,9 @@ impl Session {
         method: Method,
         message: &[u8],
     ) -> Result<(), Refusal> {
+        if method == Method::Authenticate && message.len() > LOGIN_MAX {
+            return Err(TOO_LARGE);
+        }
         self.keep(stream, message);
         let Some(act) = act(door, method, message) else {
             let [name, password] = texts(message);
@@ -141,7 +152,9 @@ impl Session {
         stream: u32,
         job: Job,
     ) -> Result<(), Refusal> {
-        match door.hash(cx.conn, stream, job) {
+        let (from, caller) = (self.from, Caller { lane: door.lane, conn: cx.conn, stream });
+        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+        match door.passwords.submit(from, caller, call.job.insert(job.into())) {
             true => Ok(()),
             false => Err(refusal(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests")),
         }

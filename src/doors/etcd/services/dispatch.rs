@@ -221,6 +221,14 @@ impl Session {
         let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
         let method = call.method;
         match std::mem::replace(&mut call.phase, Phase::Pending) {
+            Phase::Checking => match Reply::take(&mut &bytes[..]).ok_or(malformed())?.status {
+                denied @ (Status::UserEmpty | Status::BadToken | Status::Denied) => Err(denied.into()),
+                _ => {
+                    let message = std::mem::take(&mut call.message);
+                    cx.user = call.user;
+                    self.execute(door, cx, stream, method, &message)
+                }
+            },
             Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Recipe(recipe) => {
                 cx.user = call.user;

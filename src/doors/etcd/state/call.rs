@@ -1,10 +1,13 @@
 //! The state of one call.
 
+use std::sync::Arc;
+
 use quorate_base::planted::{self, Bug};
 use quorate_base::{MemberChange, Nanos};
 
 use crate::codec::calls::Method;
 use crate::codec::range::RangeOptions;
+use crate::passwords::Job;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::RangeScan;
 use crate::state::recipe::{Leftover, Recipe};
@@ -33,6 +36,8 @@ pub(crate) struct Call {
     /// An incomplete message. Later holds the request, if building the response needs it.
     pub message: Vec<u8>,
     pub phase: Phase,
+    /// The job that the call has queued for the password thread.
+    pub job: Option<Arc<Job>>,
 }
 
 /// The progress of a call.
@@ -41,6 +46,8 @@ pub(crate) enum Phase {
     Receiving,
     /// The request is complete and waits for a permit, or for the client to read.
     Parked,
+    /// The request is complete and waits for the check of its permission.
+    Checking,
     /// The call awaits one reply from the realm.
     Pending,
     /// The call awaits the read of a single key.

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_base::{ConnId, Epoch};
+use quorate_base::Epoch;
 use quorate_door::Addresses;
 use quorate_door::watch::Watches;
 
 use crate::config::Config;
 use crate::metrics::Counts;
-use crate::passwords::{Job, Passwords};
+use crate::passwords::Passwords;
 use crate::state::recipe::{Entry, Leftover};
 use crate::state::relays::Relays;
 use crate::state::renewals::Renewals;
@@ -25,9 +25,6 @@ pub struct Etcd {
     pub(crate) renewals: Renewals,
     pub(crate) tokens: TokenCache,
     pub(crate) passwords: Arc<Passwords>,
-    /// Calls that wait for the password thread, by task number.
-    pub(crate) hashing: BTreeMap<u64, (ConnId, u32)>,
-    hashed: u64,
     /// Pending writes of lock and election keys, by number, and the last number.
     pub(crate) entries: BTreeMap<u32, Entry>,
     pub(crate) entered: u32,
@@ -47,8 +44,6 @@ impl Etcd {
             lane,
             passwords,
             tokens: TokenCache::default(),
-            hashing: BTreeMap::new(),
-            hashed: 0,
             entries: BTreeMap::new(),
             entered: 0,
             relays: Relays::new(lane, config.exchange.clone()),
@@ -67,16 +62,5 @@ impl Etcd {
     /// The counters for the metrics page. Any thread may read them.
     pub fn counts(&self) -> Arc<Counts> {
         self.counts.clone()
-    }
-
-    /// Queues a task for the password thread. Returns false if the queue is full.
-    pub(crate) fn hash(&mut self, conn: ConnId, stream: u32, job: Job) -> bool {
-        self.hashed += 1;
-        self.hashing.insert(self.hashed, (conn, stream));
-        let taken = self.passwords.submit(self.lane, self.hashed, job);
-        if !taken {
-            self.hashing.remove(&self.hashed);
-        }
-        taken
     }
 }

@@ -10,21 +10,26 @@ pub const USER_CACHE_TTL: Nanos = Nanos(30_000_000_000);
 /// How long a token without a user stays cached. This is short because authentication may be enabled at any time.
 const ANONYMOUS_CACHE_TTL: Nanos = Nanos(1_000_000_000);
 const CACHED_MAX: usize = 10_000;
+const CACHED_BYTES_MAX: usize = 4 << 20;
 
 /// A cache from tokens to their users.
 #[derive(Debug, Default)]
-pub struct TokenCache(BTreeMap<Vec<u8>, (u32, Nanos)>);
+pub struct TokenCache {
+    users: BTreeMap<Vec<u8>, (u32, Nanos)>,
+    bytes: usize,
+}
 
 impl TokenCache {
     pub fn user(&self, token: &[u8], now: Nanos) -> Option<u32> {
-        self.0.get(token).filter(|(_, until)| now < *until).map(|(user, _)| *user)
+        self.users.get(token).filter(|(_, until)| now < *until).map(|(user, _)| *user)
     }
 
     pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
-        if self.0.len() >= CACHED_MAX {
-            self.0.clear();
+        if self.users.len() >= CACHED_MAX || self.bytes >= CACHED_BYTES_MAX {
+            *self = TokenCache::default();
         }
-        self.0.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
+        self.bytes += token.len();
+        self.users.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
     }
 }
 
