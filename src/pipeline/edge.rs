@@ -228,7 +228,7 @@ impl Edge {
         again |= self.connections.walk(&mut self.doors);
         again |= self.connections.serve_operators(&self.doors);
         self.connections.on_alarms(&mut self.doors);
-        self.connections.resume(&mut self.doors, net);
+        again |= self.connections.resume(&mut self.doors, net);
         self.send_parcels();
         self.connections.flush(&mut self.doors, net);
         for (by, all) in self.connections.pending.datagrams.iter_mut().filter(|(_, all)| !all.is_empty()) {

@@ -20,6 +20,8 @@ use crate::state::users::USER_CACHE_TTL;
 
 /// The maximum size of a received message. As in etcd, this is the request limit plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
+/// A request that decompresses to more than this needs a user, and stays compressed until the lane has time and memory for it.
+const UNPACKED_AT_ONCE: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
@@ -109,6 +111,7 @@ impl Session {
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. Only the end of the stream was missing.
         }
+        let (user, mut unpack_left) = (call.user, MESSAGE_MAX);
         let mut kept = std::mem::take(&mut call.message);
         if !kept.is_empty() {
             kept.extend_from_slice(bytes);
@@ -124,9 +127,25 @@ impl Session {
                 grpc::Front::Part(_) => break,
                 grpc::Front::Whole(0, message) => self.on_message(door, cx, stream, method, message),
                 grpc::Front::Whole(packed, message) => {
-                    match grpc::unpack(packed, is_packed, message, MESSAGE_MAX) {
-                        Ok(message) => self.on_message(door, cx, stream, method, &message),
-                        Err(refused) => return self.fail(door, cx, stream, &refused),
+                    let is_allowed = !method.is_open() && !is_unauthenticated(cx, user);
+                    let max =
+                        if is_allowed && is_stream { unpack_left } else { unpack_left.min(UNPACKED_AT_ONCE) };
+                    match grpc::unpack(packed, is_packed, message, max) {
+                        Ok(message) => {
+                            unpack_left -= message.len();
+                            cx.spend(message.len());
+                            self.on_message(door, cx, stream, method, &message);
+                        }
+                        Err(refused)
+                            if refused.code != code::RESOURCE_EXHAUSTED || is_stream || method.is_open() =>
+                        {
+                            return self.fail(door, cx, stream, &refused);
+                        }
+                        Err(_) if is_allowed => {
+                            self.park_message(stream, message, Phase::Compressed);
+                            cx.alarm_when_admitted();
+                        }
+                        Err(_) => return self.fail(door, cx, stream, &grpc::USER_EMPTY),
                     }
                 }
             }
@@ -165,10 +184,7 @@ impl Session {
         let has_lists = conn.long.len() >= LISTS_MAX && method == Method::Range;
         let is_congested = conn.is_congested(cx) || has_lists && !within(message, range::END).is_empty();
         if !method.is_stream() && (is_congested || !cx.admits()) {
-            let Some(call) = conn.server.call(stream) else { return };
-            (call.message, call.phase) = (message.to_vec(), Phase::Parked);
-            conn.server.withhold(message.len());
-            conn.parked.push_back(stream);
+            self.park_message(stream, message, Phase::Parked);
             if is_congested {
                 cx.alarm_when_read()
             } else {
@@ -188,6 +204,14 @@ impl Session {
         if let Err(refused) = self.execute(door, cx, stream, method, message) {
             self.fail(door, cx, stream, &refused);
         }
+    }
+
+    fn park_message(&mut self, stream: u32, message: &[u8], phase: Phase) {
+        let conn = self.conn();
+        let Some(call) = conn.server.call(stream) else { return };
+        (call.message, call.phase) = (message.to_vec(), phase);
+        conn.server.withhold(message.len());
+        conn.parked.push_back(stream);
     }
 
     /// Cleans up after the client has cancelled a call.
@@ -213,6 +237,9 @@ impl Session {
         if let Some(leftover) = left_behind(call) {
             call.phase = Phase::Pending;
             leftover.remove(cx);
+        } else if matches!(call.phase, Phase::Parked | Phase::Compressed) {
+            let withheld = std::mem::take(&mut call.message).len();
+            self.conn().server.release(withheld, cx.out());
         }
     }
 
@@ -284,8 +311,16 @@ impl Session {
                 continue;
             }
             let (method, message) = (call.method, std::mem::take(&mut call.message));
-            call.phase = Phase::Receiving;
+            let phase = std::mem::replace(&mut call.phase, Phase::Receiving);
             conn.server.release(message.len(), cx.out());
+            if matches!(phase, Phase::Compressed) {
+                cx.spend(MESSAGE_MAX);
+                match grpc::unpack(1, true, &message, MESSAGE_MAX) {
+                    Ok(message) => self.on_message(door, cx, stream, method, &message),
+                    Err(refused) => self.fail(door, cx, stream, &refused),
+                }
+                return cx.alarm_when_admitted(); // The other calls continue in a later turn.
+            }
             self.on_message(door, cx, stream, method, &message);
         }
     }

@@ -46,6 +46,8 @@ pub(crate) enum Phase {
     Receiving,
     /// The request is complete and waits for a permit, or for the client to read.
     Parked,
+    /// Like `Parked`, for a request that is not decompressed yet.
+    Compressed,
     /// The request is complete and waits for the check of its permission.
     Checking,
     /// The call awaits one reply from the realm.

@@ -132,7 +132,9 @@ impl Connection {
         Some(match call.phase {
             _ if has_answer => "the client has not read the response",
             Phase::Receiving => "the client has not sent the whole request",
-            Phase::Parked => "the client had too much unread output, or too many requests were pending",
+            Phase::Parked | Phase::Compressed => {
+                "the client had too much unread output, or too many requests were pending"
+            }
             _ => "the cluster has not answered",
         })
     }

@@ -1,7 +1,7 @@
 //! Input of clients: it is offered to the session frame by frame, and kept when the session does not want more.
 
-use quorate_base::ConnId;
 use quorate_base::ports::Net;
+use quorate_base::{ConnId, work};
 use quorate_doors::{Doors, PendingRequests, Stop, Taken};
 
 use super::{Connections, Held, find};
@@ -124,8 +124,8 @@ impl Connections {
         }
     }
 
-    /// Offers kept input again, if the reason for keeping it is gone.
-    pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) {
+    /// Offers kept input again, if the reason for keeping it is gone. Returns true if connections wait only for the next turn.
+    pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) -> bool {
         let mut retry = std::mem::take(&mut self.retry);
         for conn in retry.drain(..) {
             let Some(connection) = find(&mut self.slots, conn) else { continue };
@@ -138,8 +138,9 @@ impl Connections {
         retry.append(&mut self.retry);
         self.retry = retry;
         // Each waiting connection is called at most once per turn.
+        let end = self.work + work::TURN;
         for _ in 0..self.parked.len() {
-            if !self.pending.admits() {
+            if !self.pending.admits() || self.work >= end {
                 break;
             }
             let Some(conn) = self.parked.pop_front() else { break };
@@ -150,6 +151,7 @@ impl Connections {
                 self.feed(doors, conn, &[], net);
             }
         }
+        !self.parked.is_empty() && self.pending.admits()
     }
 }
 
