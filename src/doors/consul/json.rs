@@ -194,6 +194,16 @@ mod tests {
     }
 
     #[test]
+    fn deep_nesting_does_not_multiply_pretty_output() {
+        let json = format!("{}{}0{}", "[".repeat(120), "0,".repeat(50_000), "]".repeat(120));
+        let mut out = Vec::new();
+        Indent::default().put(json.as_bytes(), true, &mut out);
+        assert!(out.len() < 4 * json.len(), "{} bytes", out.len());
+        out.retain(|byte| !byte.is_ascii_whitespace());
+        assert!(out == json.as_bytes());
+    }
+
+    #[test]
     fn pretty_output_indents_by_four_spaces() {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
         let pretty =

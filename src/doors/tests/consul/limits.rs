@@ -82,3 +82,14 @@ fn a_denied_write_does_not_enter_the_log() {
         assert!(world.logged.is_empty(), "{request}");
     }
 }
+
+#[test]
+fn a_template_cannot_repeat_a_long_name() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let service = json!({"Service": "${name.full}".repeat(1000)});
+    let body = json!({"Name": "q", "Template": {"Type": "name_prefix_match"}, "Service": service});
+    assert_eq!(ask(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
+    let text = ask(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(1000)), "").1;
+    assert!(text.contains("use a shorter name"), "{} bytes", text.len());
+}

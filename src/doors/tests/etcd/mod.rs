@@ -9,6 +9,7 @@ mod talks;
 mod users;
 mod v2;
 mod web;
+mod work;
 
 use quorate_base::ConnId;
 use quorate_doors::etcd::CALLS;

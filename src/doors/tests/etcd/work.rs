@@ -1,0 +1,143 @@
+//! Permission comes before hashing, decompressing and logging.
+
+use quorate_doors::Standing;
+use quorate_doors::etcd::LEVEL;
+use quorate_pipeline::parcel::EdgeOut;
+use quorate_wire::client::Heard;
+use quorate_wire::gzip::{Gzip, Press};
+use quorate_wire::hpack;
+use quorate_wire::http2::{frame, put_head};
+use quorate_wire::protobuf::put_bytes;
+
+use super::users::turn_on;
+use super::{Client, world};
+use crate::world::World;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
+
+fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+    let mut message = Vec::new();
+    put_bytes(&mut message, 1, first);
+    put_bytes(&mut message, 2, second);
+    message
+}
+
+/// Tells the doors that authentication is on, as the apply stage does.
+fn publish_users(world: &mut World) {
+    let standing = Standing { level: LEVEL, ..Standing::default() };
+    standing.pulse.has_users.set(1);
+    world.say(EdgeOut::Standing(standing.into()));
+    world.settle();
+    world.logged.clear();
+}
+
+fn codes(heard: Vec<Heard>) -> Vec<u8> {
+    heard
+        .iter()
+        .filter_map(|heard| if let Heard::Ended(_, code, _) = heard { Some(*code) } else { None })
+        .collect()
+}
+
+fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    for n in 0..count {
+        client.grpc.call(
+            &mut out,
+            USER_ADD,
+            &pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"),
+        );
+    }
+    codes(client.tell(world, &out))
+}
+
+fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
+    let (mut packed, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    Gzip::default().put(&mut Press::default(), &pair(b"a", &vec![0; 500_000]), true, &mut packed);
+    hpack::put(&mut header, (0, b"grpc-encoding"), b"gzip");
+    for _ in 0..count {
+        let start = out.len();
+        let stream = client.grpc.begin(&mut out, PUT);
+        out[start + 4] &= !frame::END_HEADERS;
+        put_head(&mut out, header.len(), frame::CONTINUATION, frame::END_HEADERS, stream);
+        out.extend_from_slice(&header);
+        let flag = out.len() + frame::HEAD;
+        client.grpc.say(&mut out, stream, &packed, true);
+        out[flag] = 1;
+    }
+    out
+}
+
+#[test]
+fn only_root_has_a_new_password_hashed() {
+    let mut world = world();
+    turn_on(&mut world);
+    for (slot, name, wanted) in [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])] {
+        let mut client = Client::named(&mut world, slot, name);
+        assert_eq!(add_users(&mut world, &mut client, 1), wanted);
+        assert_eq!(world.passwords.has_tasks(), wanted.is_empty());
+    }
+}
+
+#[test]
+fn the_jobs_of_a_closed_connection_are_dropped() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    add_users(&mut world, &mut client, 10);
+    assert!(world.passwords.has_tasks());
+    world.end(client.conn);
+    assert!(!world.passwords.has_tasks());
+}
+
+#[test]
+fn addresses_and_their_connections_take_turns_at_hashing() {
+    let mut world = world();
+    let (mut greedy, mut neighbour) = (Client::new(&mut world, 0), Client::new(&mut world, 1));
+    world.from = "10.0.0.1:9".parse().unwrap();
+    let mut other = Client::new(&mut world, 2);
+    assert_eq!(add_users(&mut world, &mut greedy, 70), [8; 6]);
+    add_users(&mut world, &mut neighbour, 1);
+    add_users(&mut world, &mut other, 2);
+    for _ in 0..4 {
+        world.passwords.work();
+    }
+    assert_eq!(codes(neighbour.tell(&mut world, b"")), [0]);
+    assert_eq!(codes(other.tell(&mut world, b"")), [0, 0]);
+}
+
+#[test]
+fn a_write_without_a_user_is_not_logged() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    publish_users(&mut world);
+    assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 0, "the node lags: authentication is off");
+    turn_on(&mut world);
+    world.logged.clear();
+    assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 3);
+    let login = pair(&[b'n'; 10_000], b"");
+    assert_eq!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &login).1, 3);
+    assert!(world.logged.is_empty());
+}
+
+#[test]
+fn a_large_request_without_a_user_is_not_decompressed() {
+    let mut world = world();
+    turn_on(&mut world);
+    publish_users(&mut world);
+    let mut client = Client::new(&mut world, 0);
+    let (out, checked) = (compressed_puts(&mut client, 1), world.checked);
+    assert_eq!(codes(client.tell(&mut world, &out)), [3]);
+    assert!(world.logged.is_empty() && world.checked == checked);
+}
+
+#[test]
+fn a_turn_decompresses_one_large_request() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    let out = compressed_puts(&mut client, 5);
+    world.logged.clear();
+    world.bytes(client.conn, &out);
+    world.turn();
+    assert_eq!(world.logged.len(), 1);
+    assert_eq!(codes(client.tell(&mut world, b"")), [0; 5]);
+}
