@@ -59,7 +59,8 @@ impl Kv {
         if !self.source.follows() || user == ITSELF || planted::is(Bug::ReadTheCopy) {
             return false;
         }
-        let bounces = is_linear
+        // The empty query only checks a permission.
+        let bounces = is_linear && !query.is_empty()
             || matches!(Query::open(query), Some(ArchivedQuery::Lease { lease, .. }) if *lease != 0);
         if bounces {
             self.bounce(QUERY, user, query, out);
