@@ -176,6 +176,16 @@ fn directories_of_all_releases_open() {
     }
 }
 
+/// This directory's log holds a put of `a`, and then an etcd role whose name has 33,000 bytes. Release 0.3.0 panics at each start.
+#[test]
+fn a_log_with_an_overlong_name_is_replayed() {
+    let scratch = unpack("0.3.0-long-name");
+    let server = Server::start(&scratch.path().join("data"));
+    server.client().put(b"new", b"written by this build").unwrap();
+    assert_eq!(server.client().get(b"a").unwrap().unwrap().value, b"b");
+    server.stop();
+}
+
 /// Goal: an operator can keep the way back open, and a hold that comes too late does no harm.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
