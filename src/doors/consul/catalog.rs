@@ -4,7 +4,7 @@ use quorate_realms::catalog::State;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Node, Service};
 use quorate_realms::catalog::rules::On;
-use quorate_realms::catalog::tables::{Place, key};
+use quorate_realms::catalog::tables::{NAME_MAX, Place, key};
 use quorate_realms::catalog::topics::{Notice, Topic};
 use serde_json::{Map, Value};
 
@@ -46,16 +46,18 @@ fn tags(service: &Service<'_>) -> Vec<String> {
     serde_json::from_str(service.tags).unwrap_or_default()
 }
 
+/// The tags as queries compare them.
+pub fn lowercase_tags(service: &Service<'_>) -> std::collections::BTreeSet<String> {
+    tags(service).iter().map(|tag| tag.to_ascii_lowercase()).collect()
+}
+
 /// Whether the service matches every `tag=NAME` parameter.
 pub fn has_tags(request: &Request, service: &Service<'_>) -> bool {
     if !request.has("tag") {
         return true;
     }
-    let tags = tags(service);
-    request
-        .all("tag")
-        .filter(|tag| !tag.is_empty())
-        .all(|tag| tags.iter().any(|has| has.eq_ignore_ascii_case(&tag)))
+    let tags = lowercase_tags(service);
+    request.all("tag").filter(|tag| !tag.is_empty()).all(|tag| tags.contains(&tag.to_ascii_lowercase()))
 }
 
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
@@ -170,6 +172,10 @@ pub fn node_services(
     })
 }
 
+/// The limits of a service. A query parses and matches hundreds of them in one turn.
+const TAGS_MAX: usize = 512;
+const SERVICE_MAX: usize = 64 << 10;
+
 /// The parsed fields that a service record borrows from.
 pub struct ServiceParts<'a> {
     pub id: &'a str,
@@ -183,13 +189,17 @@ impl<'a> ServiceParts<'a> {
     pub fn read(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, Refused> {
         let name = shapes::text(object, name).map_err(decode_error)?;
         let id = shapes::text(object, "ID").map_err(decode_error)?;
-        let mut tags = Vec::new();
-        put_list(
-            &mut tags,
-            shapes::texts(object, "Tags").map_err(decode_error)?.unwrap_or_default(),
-            put_text,
-        );
+        let (all, mut tags) =
+            (shapes::texts(object, "Tags").map_err(decode_error)?.unwrap_or_default(), Vec::new());
+        let count = all.len();
+        put_list(&mut tags, all, put_text);
         let body = shapes::body(shapes::SERVICE, object).map_err(decode_error)?;
+        if name.len().max(id.len()) > NAME_MAX || count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
+            let text = format!(
+                "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and {SERVICE_MAX} bytes in its other fields"
+            );
+            return Err(Refused::new(413, text));
+        }
         let tags = String::from_utf8(tags).expect("JSON is text");
         Ok(ServiceParts { id: if id.is_empty() { name } else { id }, name, tags, body })
     }

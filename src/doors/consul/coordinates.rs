@@ -123,7 +123,7 @@ pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mu
 
 pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.name("Missing node name")?;
-    context.needs(On::Node, Access::ToRead, name)?;
+    context.needs(On::Node, Access::ToRead, state.stored_name(name))?;
     ready!(block_on(request, state, reply));
     match state.coordinate(name).filter(|_| is_selected(request)) {
         Some(found) => put_list(&mut reply.body, [found], |out, found| put(out, &found)),

@@ -9,6 +9,9 @@ use crate::shapes::{self, nanos, shown};
 /// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;
 
+/// The maximum size of the headers that a check sends, in bytes.
+const HEADERS_MAX: usize = 64 << 10;
+
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN: u64 = 1_000_000_000;
 /// The minimum of `DeregisterCriticalServiceAfter`, in nanoseconds.
@@ -45,6 +48,18 @@ fn is_set(value: &Value) -> bool {
         Value::Array(all) => !all.is_empty(),
         _ => false,
     }
+}
+
+/// Whether a check's headers are small enough. A name counts once for each of its values.
+pub fn headers_fit(headers: &Value) -> bool {
+    let bytes = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
+        values
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
+    });
+    bytes.sum::<usize>() <= HEADERS_MAX
 }
 
 /// The client that registers a check.
@@ -86,6 +101,7 @@ impl Definition {
             _ if number("FailuresBeforeWarning") > number("FailuresBeforeCritical") => {
                 "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
             }
+            _ if !headers_fit(shapes::get(object, "Header")) => "Header may have at most 64 KiB",
             _ => "",
         };
         if !why.is_empty() {

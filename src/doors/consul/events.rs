@@ -18,6 +18,8 @@ use crate::request::Request;
 
 /// The maximum size of an event's name, payload and filters. This is the limit of Consul's gossip.
 const EVENT_MAX: usize = 512;
+/// The work that one list may spend on the filters of its events.
+const WORK_MAX: usize = 32 * work::TURN;
 
 /// `time` is 0 in the response to `fire`, which does not know the event's index.
 fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
@@ -74,7 +76,13 @@ fn fired(request: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<
 }
 
 /// Whether the event's filters match the client's node and one of that node's services.
-fn is_for(event: &Event<'_>, request: &Request, context: &Context<'_>, state: &State) -> bool {
+fn is_for(
+    event: &Event<'_>,
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    spent: &mut usize,
+) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
     }
@@ -86,7 +94,10 @@ fn is_for(event: &Event<'_>, request: &Request, context: &Context<'_>, state: &S
     };
     fits(event.node, &host.name)
         && (event.service.is_empty()
-            || state.services_of(&host.name).any(|one| fits(event.service, one.id) && has_tag(one.tags)))
+            || state.services_of(&host.name).any(|one| {
+                *spent += work::RECORD + 8 * (one.id.len() + one.tags.len());
+                *spent > WORK_MAX || fits(event.service, one.id) && has_tag(one.tags)
+            }))
 }
 
 /// Compiles one filter of a stored event that this thread has not cached. Returns false if there is none.
@@ -106,10 +117,16 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
         // A filter costs time even if it rejects the event.
         reply.work += work::RECORD * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
-            && is_for(event, request, context, state)
             && context.can_read(On::Event, event.name)
+            && is_for(event, request, context, state, &mut reply.work)
     };
     let all: Vec<Event<'_>> = state.events().filter(is_selected).collect();
+    if reply.work > WORK_MAX {
+        return Err(Refused::new(
+            500,
+            "too many events filter on too many services of this node; select events with ?name",
+        ));
+    }
     let index = all.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
         halves.fold(0, |one, other| one ^ other)

@@ -63,7 +63,7 @@ pub fn execute(
     let source = Source::named(state, Place::Instances, &[prepared.service()]);
     ready!(reply.sort(&source, |place| {
         let (node, service) = state.instance(place)?;
-        if !prepared.fits(state, &node, &service) || !context.can_read_instance(node.name, service.name) {
+        if !context.can_read_instance(node.name, service.name) || !prepared.fits(state, &node, &service) {
             return None;
         }
         let distance = match &from {

@@ -45,7 +45,7 @@ pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &m
     ready!(coordinates::sort(request, context, state, &source, reply));
     reply.list(request, rows::CHECK, &source, |rows, place, _| {
         if let Some((node, service)) = state.instance(place).filter(|(node, _)| has_meta(request, node)) {
-            let all = state.checks_on(node.name, service.id);
+            let all = shown_checks(node.name, &service, state.checks_on(node.name, service.id));
             all.for_each(|check| add_check(rows, context, state, node.name, &check));
         }
     })
@@ -100,11 +100,35 @@ pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &S
     let mut object = Object::begin(out);
     put_node(object.name("Node"), node);
     put_service(object.name("Service"), service);
-    put_list(object.name("Checks"), instance_checks(state, node.name, service.id), |out, check| {
-        let service = if check.service.is_empty() { &Service::default() } else { service };
-        put_check(out, node.name, &check, service);
-    });
+    put_list(
+        object.name("Checks"),
+        shown_checks(node.name, service, instance_checks(state, node.name, service.id)),
+        |out, check| {
+            let service = if check.service.is_empty() { &Service::default() } else { service };
+            put_check(out, node.name, &check, service);
+        },
+    );
     object.end();
+}
+
+/// Limits the checks in an instance's row, which is built in one turn. Each check repeats the service's tags. Beyond 1 MiB, the
+/// row has only the first check with each bad status, so that clients still derive the right health.
+pub fn shown_checks<'a>(
+    node: &str,
+    service: &Service<'_>,
+    all: impl Iterator<Item = Check<'a>>,
+) -> impl Iterator<Item = Check<'a>> {
+    let repeated = node.len() + service.id.len() + service.name.len() + service.tags.len();
+    let (mut bytes, mut has_warning, mut has_critical) = (0, false, false);
+    all.filter(move |check| {
+        bytes += repeated + check.id.len() + check.status.len() + check.output.len() + check.body.len();
+        let is_first = match check.status {
+            "warning" => !std::mem::replace(&mut has_warning, true),
+            "critical" => !std::mem::replace(&mut has_critical, true),
+            _ => false,
+        };
+        bytes <= 1 << 20 || is_first
+    })
 }
 
 /// The checks that determine an instance's health: its node's and its own.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_base::{ConnId, Rng};
 use quorate_wire::gzip::Press;
+use ring::hmac;
 
 use crate::config::Config;
 use crate::refreshes::Refreshes;
@@ -14,6 +15,7 @@ use crate::waits::Waits;
 pub struct Lane {
     pub config: Arc<Config>,
     ids: Rng,
+    id_key: hmac::Key,
     pub waits: Waits,
     pub renewals: Renewals,
     pub refreshes: Refreshes,
@@ -26,6 +28,7 @@ impl Lane {
     pub fn new(number: u8, config: Arc<Config>) -> Lane {
         Lane {
             ids: Rng::new(config.seed ^ u64::from(number) << 56),
+            id_key: hmac::Key::new(hmac::HMAC_SHA256, &config.secrets.seed),
             config,
             waits: Waits::default(),
             renewals: Renewals::default(),
@@ -35,11 +38,10 @@ impl Lane {
         }
     }
 
-    /// Draws a random id for a new session, token or other record.
+    /// Draws an id for a new session, token or other record. Some ids grant access, so earlier ones must not reveal it.
     pub fn fresh_id(&mut self) -> [u8; 16] {
-        let words = [self.ids.next_u64(), self.ids.next_u64()].map(u64::to_be_bytes);
-        let mut id = [0; 16];
-        id.copy_from_slice(words.as_flattened());
-        id
+        // `Secrets::of` uses the same key, but signs longer messages.
+        let signature = hmac::sign(&self.id_key, &self.ids.next_u64().to_le_bytes());
+        *signature.as_ref().first_chunk().expect("a signature has 32 bytes")
     }
 }

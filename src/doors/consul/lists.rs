@@ -136,7 +136,7 @@ impl Rows<'_> {
         let start = self.out.len();
         write(self.out);
         let fits = |filter: &Filter| {
-            *self.tried += filter.patterns.max(1) * (self.out.len() - start);
+            *self.tried += filter.cost * (self.out.len() - start);
             filter.fits(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
         };
         match self.filter.is_none_or(fits) {

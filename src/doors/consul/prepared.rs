@@ -124,8 +124,8 @@ impl<'a> Prepared<'a> {
             let meta = &fields(body)["Meta"];
             asks[wanted].as_object().into_iter().flatten().all(|(name, value)| meta.get(name) == Some(value))
         };
-        let tags: Vec<String> = serde_json::from_str(service.tags).unwrap_or_default();
-        let is_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
+        let tags = crate::catalog::lowercase_tags(service);
+        let is_tag = |wanted: &str| tags.contains(&wanted.to_ascii_lowercase());
         let is_selected = |tag: &str| tag.strip_prefix('!').map_or_else(|| is_tag(tag), |not| !is_tag(not));
         // There is no service mesh, so a `Connect` query matches nothing.
         asks["Connect"] != true

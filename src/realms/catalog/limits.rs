@@ -23,7 +23,7 @@ const BYTES_PER_STEP: usize = 4 << 10;
 #[derive(Default)]
 pub(super) struct Usage {
     /// The feature level has these limits. Below it, only `TREE_MAX` may fail a transaction.
-    is_enforced: bool,
+    pub is_enforced: bool,
     visits: usize,
     cascade: usize,
     dropped_bytes: usize,

@@ -36,7 +36,10 @@ pub fn look(
             let missing = || format!("check {:?} on node {node:?} doesn't exist", asked.id);
             let check = state.check(node, asked.id).ok_or_else(missing)?;
             let service = state.service(node, check.service);
-            if service.map_or_else(|| sees(On::Node, node), |service| sees(On::Service, service.name)) {
+            if service.map_or_else(
+                || sees(On::Node, node) && sees(On::Node, state.stored_name(node)),
+                |service| sees(On::Service, service.name),
+            ) {
                 emit(Found::Check(node, check, service.unwrap_or_default()));
             }
         }

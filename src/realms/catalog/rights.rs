@@ -126,7 +126,7 @@ impl State {
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }
-            match (self.judge(&rights, &op), op) {
+            match (self.judge(&rights, &op).and_then(|()| self.judge_stored_name(&rights, &op)), op) {
                 (Err(error), _) => {
                     ops::put_error(&mut errors, nth, &error);
                     if flags & ops::REPORTS == 0 {
@@ -139,6 +139,34 @@ impl State {
             }
         }
         errors
+    }
+
+    /// The name of a node as it was registered. Lookups ignore case, but rules do not.
+    pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
+        self.node(node).map_or(node, |node| node.name)
+    }
+
+    /// Authorizes an operation again if it spells its node differently from the catalog.
+    pub(super) fn judge_stored_name(&self, rights: &Rights<'_>, op: &Op<'_>) -> Result<(), String> {
+        if rights.by.is_none() || op.reads_only() {
+            return Ok(());
+        }
+        let mut op = *op;
+        let name = match &mut op {
+            Op::Node(_, node) => &mut node.name,
+            Op::Service(_, node, _) | Op::Check(_, node, _) | Op::Status(node, _) => node,
+            Op::Open(_, session) => &mut session.node,
+            Op::Locate(coordinate) => &mut coordinate.node,
+            _ => return Ok(()),
+        };
+        let stored = self.stored_name(name);
+        if std::mem::replace(name, stored) == stored {
+            return Ok(());
+        }
+        match op {
+            Op::Node(..) => rights.needs(On::Node, Access::ToWrite, stored.as_bytes()),
+            _ => self.judge(rights, &op),
+        }
     }
 
     fn has_node(&self, node: &Node<'_>) -> bool {

@@ -329,6 +329,9 @@ impl Catalog {
     fn execute(&mut self, op: &Op<'_>, reports: bool) -> Done {
         let rights = self.state.rights(self.work.by)?;
         self.state.judge(&rights, op)?;
+        if self.work.usage.is_enforced {
+            self.state.judge_stored_name(&rights, op)?;
+        }
         if op.reads_only() {
             let Work { usage, found, errors, .. } = &mut self.work;
             match *op {

@@ -25,12 +25,13 @@ pub type Fields = [(&'static str, Shape)];
 
 /// The maximum number of regular expressions in a filter.
 const PATTERNS_MAX: usize = 16;
+const TERMS_MAX: usize = 128;
 
 #[derive(Debug)]
 pub struct Filter {
     tree: Tree<Test>,
-    /// How many regular expressions are tried on each row.
-    pub patterns: usize,
+    /// The cost of testing a row, as a multiple of the cost of parsing it.
+    pub cost: usize,
 }
 
 #[derive(Debug)]
@@ -52,16 +53,18 @@ enum Wanted {
 impl Filter {
     /// Parses and type-checks a filter. The error texts are Consul's.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, String> {
-        let mut patterns = 0;
+        let (mut patterns, mut terms) = (0, 0);
         let mut test = |found: parse::Match| {
             patterns += usize::from(found.operator == Operator::Matches);
+            terms += 1;
             match patterns > PATTERNS_MAX {
                 true => Err(format!("a filter has at most {PATTERNS_MAX} regular expressions")),
+                false if terms > TERMS_MAX => Err(format!("a filter has at most {TERMS_MAX} terms")),
                 false => Test::new(found, fields),
             }
         };
         let tree = parse::parse(text).and_then(|tree| tree.try_map(&mut test));
-        tree.map(|tree| Filter { tree, patterns })
+        tree.map(|tree| Filter { tree, cost: patterns.max(1) + terms / 8 })
             .map_err(|why| format!("Failed to create boolean expression evaluator: {why}"))
     }
 

@@ -87,13 +87,14 @@ fn malformed_filters_are_refused_with_a_reason() {
 }
 
 #[test]
-fn nesting_is_limited_but_length_is_not() {
+fn nesting_and_length_are_limited() {
     for deep in ["(", "not "] {
         assert!(Filter::new(&(deep.repeat(100_000) + "Port == 80"), ROW).is_err());
     }
     let patterns = |count| vec!["Node matches `a`"; count].join(" or ");
     assert!(Filter::new(&patterns(PATTERNS_MAX), ROW).is_ok());
     assert!(Filter::new(&patterns(PATTERNS_MAX + 1), ROW).unwrap_err().ends_with("16 regular expressions"));
-    let long = vec!["Port == 80"; 20_000].join(" and ");
+    let long = vec!["Port == 80"; TERMS_MAX].join(" and ");
     assert!(Filter::new(&long, ROW).unwrap().fits(&json!({"Port": 80})));
+    assert!(Filter::new(&(long + " and Port == 80"), ROW).is_err());
 }

@@ -46,7 +46,7 @@ impl Reader<'_> {
     fn take(&mut self, letter: char) {
         match letter {
             '\\' => self.take_escaped(),
-            '[' if self.in_class && self.rest.peek() == Some(&':') => self.take_named(),
+            '[' if self.in_class && self.is_at_named() => self.take_named(),
             '[' | '&' | '~' if self.in_class => self.out.extend(['\\', letter]),
             '[' => self.begin_class(),
             '(' if !self.in_class => self.take_flags(),
@@ -75,6 +75,15 @@ impl Reader<'_> {
         if self.rest.next_if_eq(&']').is_some() {
             self.out.push_str("\\]"); // A leading `]` is a literal.
         }
+    }
+
+    /// Whether the rest of a POSIX class follows. The `regex` crate would read any other text as a nested class.
+    fn is_at_named(&self) -> bool {
+        let ahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
+        let name = ahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
+        name.is_some_and(|(name, _)| {
+            name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase())
+        })
     }
 
     /// Copies a POSIX class such as `[:alpha:]`.

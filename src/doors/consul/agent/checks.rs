@@ -4,13 +4,14 @@ use quorate_base::Nanos;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::Check;
 use quorate_realms::catalog::rules::{Access, On};
+use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::{HOST, State};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
 use crate::definitions::{Definition, OUTPUT_MAX};
 use crate::host::Host;
-use crate::json::Object;
+use crate::lists::Source;
 use crate::ops::{Ops, Plan, WriteResult, respond_empty};
 use crate::progress::ReadResult;
 use crate::records::put_check;
@@ -238,18 +239,18 @@ pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut
 /// Lists the host's checks except `serfHealth`, which the servers manage.
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent(request, state)?;
-    let mut all = Object::begin(&mut reply.body);
-    for check in state.checks_of(&host.name).filter(|check| check.id != HOST) {
+    let source = Source::named(state, Place::Checks, &[&host.name]);
+    reply.list_within(request, rows::CHECK, &source, (b"{", b"}"), |rows, _, record| {
+        let Some(check) = Check::open(record).filter(|check| check.id != HOST) else { return };
         let service = state.service(&host.name, check.service).unwrap_or_default();
         let (on, name) =
             if service.name.is_empty() { (On::Node, &*host.name) } else { (On::Service, service.name) };
-        if !context.can_read(on, name) {
-            continue;
+        if context.can_read(on, name) {
+            rows.add_named(check.id, |out| {
+                put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service)
+            });
         }
-        put_check(all.name(check.id), &host.name, &Check { create: 0, modify: 0, ..check }, &service);
-    }
-    all.end();
-    rows::retain(request, rows::CHECK, reply)
+    })
 }
 
 /// Formats a duration of a check inside a service definition. An unset duration is empty.

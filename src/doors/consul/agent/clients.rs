@@ -44,7 +44,7 @@ pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &
     let text = |name| shapes::text(&object, name).map_err(decode_error);
     let (name, from) = (text("Node")?, request.from().to_canonical().to_string());
     // A timer reset never reaches the realm's permission check, so check here.
-    context.needs(On::Node, Access::ToWrite, name)?;
+    context.needs(On::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {
         return Err(Refused::new(
             409,

@@ -88,6 +88,9 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     Ok(Progress::Done)
 }
 
+/// The response of `by_name` is built in one turn, so its size is limited.
+const RESPONSE_MAX: usize = 4 << 20;
+
 /// Reports the worst status among the host's instances of the service.
 pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent(request, state)?;
@@ -98,7 +101,14 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
     context.needs(On::Service, Access::ToRead, &*name)?;
     let all: Vec<_> =
         state.services_of(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
-    put_list(&mut reply.body, &all, |out, service| put(out, context, state, &host.name, service));
+    put_list(&mut reply.body, &all, |out, service| {
+        if out.len() <= RESPONSE_MAX {
+            put(out, context, state, &host.name, service);
+        }
+    });
+    if reply.body.len() > RESPONSE_MAX {
+        return Err(Refused::new(500, "the response is too large; use /v1/health/service/NAME"));
+    }
     match all.iter().map(|service| worst(state, &host.name, service.id)).max() {
         Some(health) => set_status(request, reply, health.code(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
@@ -110,9 +120,19 @@ fn put(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, serv
     let mut object = Object::begin(out);
     object.text("AggregatedStatus", worst(state, node, service.id).name());
     services::put(object.name("Service"), context, service, "");
-    put_list(object.name("Checks"), checks_of(state, node, service.id), |out, check| {
-        put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
-    });
+    put_list(
+        object.name("Checks"),
+        health::shown_checks(node, service, checks_of(state, node, service.id)),
+        |out, check| {
+            put_check(
+                out,
+                node,
+                &check,
+                if check.service.is_empty() { "" } else { service.name },
+                service.tags,
+            );
+        },
+    );
     object.end();
 }
 

@@ -6,6 +6,7 @@ use quorate_base::sum::hash128;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Service};
 use quorate_realms::catalog::rules::{Access, On};
+use quorate_realms::catalog::tables::Place;
 use quorate_realms::catalog::tables::key;
 use quorate_realms::catalog::topics::Notice;
 use quorate_realms::catalog::{SERVERS, State};
@@ -17,6 +18,7 @@ use crate::context::Context;
 use crate::definitions::Definition;
 use crate::host::Host;
 use crate::json::{Object, put_value};
+use crate::lists::Source;
 use crate::ops::{Ops, Plan, WriteResult, respond_empty};
 use crate::progress::{Progress, ReadResult};
 use crate::records::fields;
@@ -258,13 +260,13 @@ pub fn node_maintenance(
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent(request, state)?;
-    let mut all = Object::begin(&mut reply.body);
-    let services = state.services_of(&host.name).filter(|service| service.id != SERVERS);
-    for service in services.filter(|service| context.can_read(On::Service, service.name)) {
-        put(all.name(service.id), context, &service, "");
-    }
-    all.end();
-    rows::retain(request, rows::SERVICE, reply)
+    let source = Source::named(state, Place::Services, &[&host.name]);
+    reply.list_within(request, rows::SERVICE, &source, (b"{", b"}"), |rows, _, record| {
+        let service = Service::open(record).filter(|service| service.id != SERVERS);
+        if let Some(service) = service.filter(|service| context.can_read(On::Service, service.name)) {
+            rows.add_named(service.id, |out| put(out, context, &service, ""));
+        }
+    })
 }
 
 /// Returns one service. With `?hash`, blocks until the service's content hash differs.

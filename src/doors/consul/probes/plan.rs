@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::http::{Http, Url, split, tls};
 use super::protocols::Protocol;
+use crate::definitions::headers_fit;
 use crate::records::fields;
 use crate::shapes::{nanos, text, texts};
 
@@ -45,7 +46,9 @@ fn is_localhost(host: &str) -> bool {
 }
 
 fn headers(object: &Map<String, Value>) -> Vec<(String, String)> {
-    let all = object.get("Header").and_then(Value::as_object).into_iter().flatten();
+    // Release 0.3.0 has stored checks with headers of any size.
+    let all =
+        object.get("Header").filter(|all| headers_fit(all)).and_then(Value::as_object).into_iter().flatten();
     let each = |(name, values): (&String, &Value)| {
         let values = values.as_array().cloned().unwrap_or_default();
         values

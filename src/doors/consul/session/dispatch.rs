@@ -153,7 +153,10 @@ impl Session {
         request: Box<Request>,
         state: Option<&Arc<State>>,
     ) {
-        let (action, fresh) = (routes::action(&request), lane.fresh_id());
+        let action = routes::action(&request);
+        // An id costs a signature, and the most frequent requests need none.
+        let needs_id = request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
+        let fresh = if needs_id { lane.fresh_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE);
         }

@@ -93,3 +93,54 @@ fn a_template_cannot_repeat_a_long_name() {
     let text = ask(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(1000)), "").1;
     assert!(text.contains("use a shorter name"), "{} bytes", text.len());
 }
+
+#[test]
+fn a_service_with_oversized_parts_is_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let header = json!({"h".repeat(1000): vec![""; 100]});
+    for body in [
+        json!({"Name": "web", "Check": {"HTTP": "http://a", "Interval": "9s", "Header": header}}),
+        json!({"Name": "web", "Tags": vec!["a"; 1000]}),
+        json!({"Name": "web", "Tags": ["a".repeat(100_000)]}),
+        json!({"Name": "w".repeat(5000)}),
+    ] {
+        let (status, text, _) = ask(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string());
+        assert!(status / 100 == 4 && text.contains("at most"), "{status} {text}");
+    }
+}
+
+/// Each check repeats the tags of its service.
+#[test]
+fn a_health_row_is_bounded_and_keeps_its_worst_check() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let mut checks = vec![json!({"TTL": "9s", "Status": "passing"}); 100];
+    checks.push(json!({"TTL": "9s", "CheckID": "zz"}));
+    let body = json!({"Name": "web", "Tags": ["a".repeat(30_000)], "Checks": checks});
+    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string()).0, 200);
+    for path in ["health/service", "health/checks", "agent/health/service/id"] {
+        let text = ask(&mut world, conn, &format!("GET /v1/{path}/web"), "").1;
+        assert!(text.len() < 1_500_000 && text.contains(r#""CheckID":"zz""#), "{path}: {}", text.len());
+    }
+}
+
+#[test]
+fn filters_that_take_long_are_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    for filter in ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")] {
+        assert_eq!(ask(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0, 500);
+    }
+}
+
+#[test]
+fn session_ids_depend_on_the_secret_of_the_node() {
+    let [one, other] = [1, 2].map(|byte| {
+        let mut world =
+            guarded(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
+        let conn = connect(&mut world, 1);
+        ask(&mut world, conn, "PUT /v1/session/create", "").1
+    });
+    assert_ne!(one, other);
+}

@@ -128,3 +128,20 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
     assert!(flags == REFUSED && why.contains(&format!("(reset index: {last})")), "{why}");
     assert!(world.write(&[first(last, 1)]) && world.state().changed(Topic::Bootstrap) > last);
 }
+
+/// The names of nodes ignore case, but rules do not.
+#[test]
+fn another_spelling_of_a_node_does_not_bypass_its_rules() {
+    let mut world = World::new();
+    world.raise(crate::machine::LIMITS_LEVEL);
+    let by = grant(&mut world, 7, &[rule(On::Node, "N1", Word::Write), rule(On::Session, "N1", Word::Write)]);
+    let node = Node { name: "N1", address: "10.0.0.2", ..Node::default() };
+    for op in [
+        Op::Node(Verb::Set, node),
+        Op::Node(Verb::Delete, node),
+        Op::Check(Verb::Set, "N1", Check { id: "c", ..Check::default() }),
+        Op::Open([3; 16], Session { node: "N1", ..Session::default() }),
+    ] {
+        assert!(world.write_by(0, by, &[op]).1.contains("Permission denied"), "{op:?}");
+    }
+}
