@@ -138,7 +138,7 @@ impl Apply {
         }
         let (item, query) = (reads.items[at], reads.query(at));
         wants.clear();
-        let is_single = self.machine.query_wants(item.realm, query, wants);
+        let is_single = self.machine.query_wants(item.realm, item.user, query, wants);
         match wants[..] {
             [] => return Readiness::Ready,
             // Nothing can change the leaf while it is away. So the answer is as right later as it would be now.
@@ -153,7 +153,12 @@ impl Apply {
         wants.clear();
         for later in (at + 1..reads.items.len()).take(QUERIES_AHEAD) {
             if wants.len() < QUERIES_AHEAD {
-                self.machine.query_wants(reads.items[later].realm, reads.query(later), wants);
+                self.machine.query_wants(
+                    reads.items[later].realm,
+                    reads.items[later].user,
+                    reads.query(later),
+                    wants,
+                );
             }
         }
         pager.expect(wants);
@@ -334,7 +339,7 @@ impl Apply {
             self.machine.wants(&command, wants);
         }
         if let Some((reads, at)) = self.reads.parcel.as_ref().filter(|(reads, at)| *at < reads.items.len()) {
-            self.machine.query_wants(reads.items[*at].realm, reads.query(*at), wants);
+            self.machine.query_wants(reads.items[*at].realm, reads.items[*at].user, reads.query(*at), wants);
         }
         wants.clear();
     }

@@ -329,7 +329,8 @@ impl Auth {
         let (time, _) = rest.split_once('.')?;
         let user = u32::from_str_radix(user, 16).ok()?;
         let time = Nanos(u64::from_str_radix(time, 16).ok()?);
-        let is_good = self.token(user, time) == token && now.since(time) < TOKEN_LIFE;
+        // Compare signatures of the two, so that the time of the comparison reveals nothing about the right token.
+        let is_good = self.sign(&self.token(user, time)) == self.sign(token) && now.since(time) < TOKEN_LIFE;
         (is_good && self.rights.contains_key(&user)).then_some((user, now.since(time)))
     }
 }

@@ -13,6 +13,7 @@ mod follow;
 mod guarded;
 mod import;
 mod lease;
+mod limits;
 mod maintenance;
 pub mod model;
 mod picture;

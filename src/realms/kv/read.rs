@@ -36,6 +36,8 @@ pub fn place(key: &[u8], back: bool) -> Vec<u8> {
 pub(super) struct Gather {
     /// Where the reply begins.
     start: usize,
+    /// The length of the output from which the reply takes no further record.
+    pub full_at: usize,
     count: u64,
     records: u32,
     more: bool,
@@ -47,7 +49,7 @@ impl Gather {
     pub fn begin(out: &mut Vec<u8>) -> Gather {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
-        Gather { start, count: 0, records: 0, more: false, reserved: 0 }
+        Gather { start, full_at: start + ANSWER_BYTES, count: 0, records: 0, more: false, reserved: 0 }
     }
 
     /// Adds one slice of the range, continuing at `from`. Returns the next continuation key, and whether the reply is full.
@@ -82,7 +84,7 @@ impl Gather {
                 rest = Some(place(key, back));
                 return false;
             }
-            if !over && out.len() - self.start >= ANSWER_BYTES {
+            if !over && out.len() >= self.full_at {
                 full = Some(place(key, back));
                 return false;
             }

@@ -26,6 +26,8 @@ pub(super) struct Run {
     pub detail: Option<Detail>,
     /// The revision before the command.
     pub since: u64,
+    /// The records that the reads of the command have spanned so far.
+    pub scanned: u64,
 }
 
 impl Run {
@@ -40,7 +42,8 @@ impl Run {
         leases.clear();
         plan.clear();
         open.clear();
-        Run { op, leases, plan, open, since, ..Run::default() }
+        let scanned = if op == 0 { 0 } else { self.scanned };
+        Run { op, leases, plan, open, since, scanned, ..Run::default() }
     }
 }
 

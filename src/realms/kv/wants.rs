@@ -8,10 +8,12 @@ use quorate_state::{Command, Wants};
 
 use super::guarded::Guarded;
 use super::lease::attached;
+use super::limits::records_in;
 use super::ops::{
     self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write,
     flag,
 };
+use super::rights::Leases;
 use super::run::Item;
 use super::source::{MOVE, Move};
 use super::store::{ATTACHED, KEYS};
@@ -59,9 +61,7 @@ impl Wanting<'_> {
         let (limit, by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
         let back = by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan passes over deleted keys, over those that a filter drops, and over those that are newer than its revision.
-        let deleted = &self.kv.store.deleted;
-        let upto = if range.end[..] == [0] { deleted.len() } else { deleted.rank(&range.end) };
-        let skips = upto.saturating_sub(deleted.rank(&range.key)) as usize;
+        let skips = records_in(&self.kv.store.deleted, (&range.key, &range.end)) as usize;
         let is_limited = limit > 0 && by_key && !range.filters() && range.revision == 0;
         let records = if is_limited { VISITS.min(limit + 1 + skips) } else { VISITS };
         self.range(part(&range.key, &range.end, back, next), back, records);
@@ -96,7 +96,11 @@ impl Wanting<'_> {
         }
     }
 
-    fn op(&mut self, op: &ArchivedOp, next: Option<&[u8]>) {
+    fn op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
+        // A denied operation reads nothing, so it must not make the log wait for the disk.
+        if self.kv.may(user, op, &mut Leases::default(), &mut 1).is_err() {
+            return;
+        }
         match op {
             ArchivedOp::Put(put) => self.key(&put.key),
             ArchivedOp::Delete(delete) => {
@@ -119,7 +123,7 @@ impl Wanting<'_> {
 
     /// The next turn of a write. A write that comes later in the log gets too little named while another one is under way.
     /// That only weakens the look-ahead, because each write is asked again before its own turn.
-    fn write(&mut self, all: &[ArchivedOp]) {
+    fn write(&mut self, user: u32, all: &[ArchivedOp]) {
         let run = self.kv.run.as_ref();
         let mut rest = all.iter().skip(run.map_or(0, |run| run.op));
         let (items, mut next) = run.map_or((&[][..], None), |run| run.rest());
@@ -134,10 +138,10 @@ impl Wanting<'_> {
                     }
                 }
             }
-            Some(op) => self.op(op, next),
+            Some(op) => self.op(user, op, next),
             None => {}
         }
-        rest.for_each(|op| self.op(op, None));
+        rest.for_each(|op| self.op(user, op, None));
     }
 }
 
@@ -156,9 +160,9 @@ impl Kv {
     pub(super) fn want_command(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
         // A permission check may look at the keys of a lease.
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: !self.auth.is_on() };
-        let payload = command.payload;
+        let (payload, user) = (command.payload, command.envelope.principal);
         match command.envelope.kind {
-            ops::WRITE => Write::open(payload).into_iter().for_each(|write| wanting.write(&write.ops)),
+            ops::WRITE => Write::open(payload).into_iter().for_each(|write| wanting.write(user, &write.ops)),
             ops::UPDATE => Guarded::open(payload).into_iter().for_each(|update| wanting.key(update.put.key)),
             ops::EXPIRE => payload
                 .first_chunk()

@@ -11,11 +11,12 @@ use quorate_base::work;
 use quorate_state::Command;
 
 use super::Kv;
+use super::limits::{REPLY_BYTES, SCANNED_MAX};
 use super::ops::{
-    ArchivedCompare, ArchivedDelete, ArchivedMust, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn,
-    BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef, TXN_STEPS_MAX, Write, flag, reply_flag,
+    ArchivedCompare, ArchivedDelete, ArchivedMust, ArchivedOp, ArchivedSort, ArchivedStep, ArchivedTarget,
+    ArchivedTxn, BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef, TXN_STEPS_MAX, Write, flag, reply_flag,
 };
-use super::read::{ANSWER_BYTES, Gather};
+use super::read::Gather;
 use super::run::{Item, Run, Sweep};
 use super::store::{ATTACHED, Before, NOW, Version, emit_deletion};
 use super::{Detail, SLICE_DELETES, SMALL_VISITS, VISITS};
@@ -332,10 +333,17 @@ impl Kv {
         run.sub += 1;
         if effects.is_wanted() {
             let start = reply::begin(&mut effects.reply);
-            if flags & flag::BEFORE != 0 {
+            let is_cut = flags & flag::BEFORE != 0 && start >= REPLY_BYTES;
+            if flags & flag::BEFORE != 0 && !is_cut {
                 self.emit_before(key, before, 0, &mut effects.reply);
             }
-            reply::finish(&mut effects.reply, start, Status::Ok, 0, revision);
+            reply::finish(
+                &mut effects.reply,
+                start,
+                Status::Ok,
+                u16::from(is_cut) * reply_flag::PARTIAL,
+                revision,
+            );
         }
         if self.tells(run, effects) {
             self.store.written().emit(key, true, 0, &mut effects.changes);
@@ -380,7 +388,7 @@ impl Kv {
         if let Some(sweep) = &mut run.sweep {
             sweep.deleted += 1;
             if keep && effects.is_wanted() {
-                sweep.partial |= effects.reply.len() - sweep.start >= ANSWER_BYTES;
+                sweep.partial |= effects.reply.len() >= REPLY_BYTES;
                 if !sweep.partial {
                     self.emit_before(key, Some(before), 0, &mut effects.reply);
                 }
@@ -424,6 +432,11 @@ impl Kv {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let mut full = None;
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
+        if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
+            *visits = visits.saturating_sub(4);
+            self.end_sweep(run, effects);
+            return Flow::Done;
+        }
         let next = self.store.scan(range, NOW, visits, |key, _| {
             if keys.len() == SLICE_DELETES {
                 full = Some(key.to_vec());
@@ -491,6 +504,25 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Flow {
+        if !effects.is_wanted() {
+            *visits = visits.saturating_sub(1);
+            return Flow::Done;
+        }
+        if run.sweep.is_none() && !range.end.is_empty() && self.level >= crate::machine::LIMITS_LEVEL {
+            if run.scanned >= SCANNED_MAX {
+                let back = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+                let next = if back { range.end.to_vec() } else { range.key.to_vec() };
+                Gather::begin(&mut effects.reply).finish(
+                    range,
+                    Some(next),
+                    self.now(run),
+                    &mut effects.reply,
+                );
+                return Flow::Done;
+            }
+            run.scanned += self.scan_cost(range);
+        }
+        let length = effects.reply.len();
         let at = match range.revision.to_native() {
             0 => NOW,
             revision => revision,
@@ -502,7 +534,9 @@ impl Kv {
         });
         let from = sweep.next.take();
         let Some(gather) = &mut sweep.gather else { unreachable!("a range's sweep gathers") };
+        gather.full_at = REPLY_BYTES;
         let (next, full) = gather.slice(&self.store, range, from.as_deref(), at, visits, &mut effects.reply);
+        *visits = visits.saturating_sub((effects.reply.len() - length) / BYTES_PER_VISIT);
         if next.is_some() && !full {
             sweep.next = next;
             run.sweep = Some(sweep);

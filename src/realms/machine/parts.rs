@@ -36,9 +36,10 @@ impl Machine {
             .is_none_or(|realm| command.envelope.refused == 0 && realm.wants(command, wants))
     }
 
-    /// See `Realm::query_wants`.
-    pub fn query_wants(&self, realm: u8, query: &[u8], wants: &mut Wants) -> bool {
-        self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants))
+    /// See `Realm::query_wants`. A query that `user` may not ask needs no leaves.
+    pub fn query_wants(&self, realm: u8, user: u32, query: &[u8], wants: &mut Wants) -> bool {
+        self.may_ask(realm, user, query, &mut 0).is_ok()
+            && self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants))
     }
 
     pub fn registers(&self) -> &Registers {

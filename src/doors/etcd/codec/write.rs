@@ -286,6 +286,19 @@ pub fn put_txn(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     }
 }
 
+/// Whether the realm has cut the result of any step of a transaction.
+pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
+    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { THEN } else { OTHERWISE };
+    let mut steps =
+        fields(request).filter(|(number, _)| *number == branch).filter_map(|(_, op)| arm_of(op.bytes()));
+    let mut rest = reply.body;
+    steps.any(|(arm, request)| {
+        Reply::take(&mut rest).is_some_and(|step| {
+            step.flags & reply_flag::PARTIAL != 0 || arm == arm::TXN && is_txn_partial(request, &step)
+        })
+    })
+}
+
 /// Like `put_txn`, for a transaction that `parse_guarded` has recognised.
 pub fn put_guarded(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);

@@ -185,6 +185,13 @@ impl Session {
             }
             _ => {}
         }
+        // etcd's responses cannot say that they are incomplete.
+        if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
+            || method == Method::Txn && write::is_txn_partial(&request, &reply)
+        {
+            let text = "the request took effect, but its result is too large to return; read large ranges with Range";
+            return Err(refusal(code::RESOURCE_EXHAUSTED, text));
+        }
         if let Some(jwt) = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate) {
             return self.issue_jwt(cx, stream, jwt, &request, &reply);
         }
@@ -220,6 +227,7 @@ impl Session {
     ) -> Result<(), Refusal> {
         let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
         let method = call.method;
+        cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::Checking => match Reply::take(&mut &bytes[..]).ok_or(malformed())?.status {
                 denied @ (Status::UserEmpty | Status::BadToken | Status::Denied) => Err(denied.into()),
@@ -231,7 +239,6 @@ impl Session {
             },
             Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Recipe(recipe) => {
-                cx.user = call.user;
                 match ok_reply(bytes) {
                     Ok(reply) => self.on_recipe_found(door, cx, stream, recipe, &reply),
                     Err(refused) => {
@@ -280,7 +287,6 @@ impl Session {
         let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
         if reply.flags & reply_flag::PARTIAL != 0 && !planted::is(Bug::CutLongRange) {
             let message = std::mem::take(&mut call.message);
-            cx.user = call.user;
             let (key, end, _) = range::parse(&message)?;
             read_picture(cx, Level::Local, u64::from(stream), key, end);
             self.keep(stream, &message);

@@ -32,3 +32,18 @@ fn a_name_that_no_table_can_hold_is_rejected() {
         assert_eq!((code, &text[..]), TOO_LARGE, "{method}");
     }
 }
+
+/// A transaction gets its whole result or an error, and never a part of it.
+#[test]
+fn the_result_of_a_transaction_is_limited() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 1);
+    let mut put = Vec::new();
+    put_bytes(&mut put, 1, b"a");
+    put_bytes(&mut put, 2, &[1; 50_000]);
+    client.call(&mut world, "/etcdserverpb.KV/Put", &put);
+    let mut txn = Vec::new();
+    (0..128).for_each(|_| put_message(&mut txn, 2, |out| put_message(out, 1, |out| put_bytes(out, 1, b"a"))));
+    let (_, code, text) = client.call(&mut world, "/etcdserverpb.KV/Txn", &txn);
+    assert!(code == 8 && text.contains("took effect"), "{code} {text}");
+}

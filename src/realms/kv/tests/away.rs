@@ -187,3 +187,13 @@ fn a_slice_of_large_values_brings_few_of_them_into_memory() {
     }
     assert!(node.kv.store.tables[KEYS].away() >= 30);
 }
+
+#[test]
+fn a_denied_write_names_no_leaves() {
+    let mut kv = Started::with(10, 1_100).kv;
+    kv.auth.replace(ops::Users { enabled: true, ..Default::default() }, [1; 32]).unwrap();
+    let payload = Op::Delete(Delete { key: vec![0], end: vec![0], flags: 0 }).encode();
+    let (envelope, mut wants) = (Envelope { kind: WRITE, ..Envelope::default() }, Wants::new());
+    kv.wants(&Command { envelope, payload: &payload }, &mut wants);
+    assert!(wants.is_empty());
+}

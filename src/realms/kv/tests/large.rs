@@ -263,3 +263,22 @@ fn an_oversized_event_group_is_flagged() {
     let reply = Reply::take(&mut &bytes[..]).unwrap();
     assert!(reply.flags == reply_flag::PARTIAL && told(&reply.body[16..]).0.len() > 200);
 }
+
+#[test]
+fn a_transaction_cannot_scan_a_range_again_and_again() {
+    let mut kv = Kv::new();
+    for n in 0..10_000u32 {
+        apply(&mut kv, &Op::Put(Put { key: n.to_be_bytes().into(), ..Put::default() }));
+    }
+    let read = Step::Range(Range { key: vec![0], end: vec![0], min_mod: u64::MAX, ..Range::default() });
+    for step in [read, Step::Delete(Delete { key: vec![0], end: vec![0], flags: 0 })] {
+        let payload =
+            Op::Txn(Txn { nodes: vec![Node { then: vec![step; 128], ..Node::default() }] }).encode();
+        let command =
+            Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
+        let at = Stamp { level: crate::machine::LIMITS_LEVEL, ..Stamp::default() };
+        let mut effects = Effects::of(true);
+        let turns = (0..).take_while(|_| kv.apply(&at, &command, &mut effects) == Flow::Again).count();
+        assert!((10..150).contains(&turns), "{turns}");
+    }
+}
