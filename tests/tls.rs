@@ -1,5 +1,7 @@
 //! Doors, peers and tools with TLS and real certificates: which clients are accepted, which are refused, and with which errors.
 
+#[path = "tls/closed.rs"]
+mod closed;
 #[path = "tls/renewed.rs"]
 mod renewed;
 #[allow(dead_code, reason = "each binary of tests uses its part")]

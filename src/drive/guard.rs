@@ -117,6 +117,10 @@ impl<S: Station> Guard<S> {
             let Some(tls) = self.tls.as_deref_mut() else { return };
             let Some(link) = find(&mut tls.links, conn) else { return };
             let taken = link.session.read_tls(&mut bytes).map_err(|_| None);
+            if matches!(taken, Ok(0)) {
+                // The session takes nothing after close_notify, so this loop would never end.
+                return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
+            }
             let read = taken.and_then(|_| link.session.process_new_packets().map_err(Some));
             if let Err(why) = read {
                 let why = why.map_or("the TLS receive buffer is full".into(), |why| tls::words(&why));

@@ -80,8 +80,8 @@ async fn take_in(both: &mut (ServerConnection, TcpStream)) -> io::Result<bool> {
     let mut cipher = vec![0; 16 << 10];
     let count = both.1.read(&mut cipher).await?;
     let mut rest = &cipher[..count];
-    while !rest.is_empty() {
-        both.0.read_tls(&mut rest)?;
+    // The session takes nothing after close_notify.
+    while !rest.is_empty() && both.0.read_tls(&mut rest)? > 0 {
         if let Err(why) = both.0.process_new_packets() {
             hand_out(both).await?; // Sends the alert.
             return Err(io::Error::new(ErrorKind::InvalidData, tls::words(&why)));
