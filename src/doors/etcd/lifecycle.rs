@@ -263,7 +263,6 @@ impl Session {
             return self.refuse(cx, stream, &NAME_IGNORED);
         }
         let Some(call) = self.conn().server.call(stream) else { return };
-        call.user = user;
         match (call.token.take(), &mut self.by) {
             (Some(token), _) if !token.is_empty() => {
                 let is_old = |claims: Claims| claims.revision < revision && user != 0;
@@ -287,6 +286,7 @@ impl Session {
             _ => {}
         }
         let Some(call) = self.conn().server.call(stream) else { return };
+        call.user = user;
         let (bytes, end) = (std::mem::take(&mut call.message), call.ended);
         self.on_content(door, cx, stream, &bytes, end);
     }

@@ -9,6 +9,7 @@ use crate::codec::calls::Method;
 use crate::codec::grpc::{self, Refusal, USER_EMPTY, code};
 use crate::codec::records::Header;
 use crate::codec::v2_response::V2Error;
+use crate::state::call::Phase;
 use crate::state::session::Session;
 use crate::state::web::{Route, V2, Web};
 
@@ -200,6 +201,10 @@ impl Session {
     pub(crate) fn put_end(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
         conn.web.remove(&stream);
+        // The call lives until its output is sent. It must not take further input for a gRPC message.
+        if let Some(call) = conn.server.call(stream).filter(|call| matches!(call.phase, Phase::Receiving)) {
+            call.phase = Phase::Pending;
+        }
         let Some(http1) = &mut conn.http1 else { return conn.server.finish(stream, &[], cx.out()) };
         conn.server.close(stream);
         if http1.end(cx.out()) {

@@ -133,7 +133,7 @@ pub struct Fault {
 }
 
 fn quoted(value: &[u8]) -> String {
-    format!("{:?}", String::from_utf8_lossy(value))
+    format!("{:?}", String::from_utf8_lossy(&value[..value.len().min(128)]))
 }
 
 impl Head for Request {

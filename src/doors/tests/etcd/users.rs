@@ -140,6 +140,21 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     assert_eq!(old, (3, "etcdserver: revision of auth store is old".into()));
     let forged = put_as(&mut w, &mut client, &token(b"guess", revision));
     assert_eq!(forged, (16, "etcdserver: invalid auth token".into()));
+
+    // With a window of 0, a rejected gateway call stays open. It must not run a message that follows.
+    let (mut client, mut out, mut block) = (Client::new(&mut w, 1), Vec::new(), Vec::new());
+    quorate_wire::http2::put_settings(&mut out, &[(4, 0)]);
+    hpack::put(&mut block, (0, b":method"), b"POST");
+    hpack::put(&mut block, (0, b":path"), b"/v3/kv/put");
+    hpack::put(&mut block, (0, b"authorization"), &token(b"secret", revision - 1));
+    put_head(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS, 1);
+    w.bytes(client.conn, &[std::mem::take(&mut out), block].concat());
+    w.settle();
+    let before = w.machine.kv().revision();
+    client.grpc.say(&mut out, 1, b"\x0a\x01a", true);
+    w.bytes(client.conn, &out);
+    w.settle();
+    assert_eq!(w.machine.kv().revision(), before);
 }
 
 /// Without a quorum the token is never looked up, and a stream has no timeout.
