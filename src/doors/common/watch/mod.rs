@@ -28,6 +28,9 @@ pub const UNREAD_MAX: usize = 128 << 10;
 
 /// The maximum number of watches per lane. `WATCHES_EACH` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
+
+/// If the events of one revision match more watches than this in all, the watches read it from history, at their own pace.
+const MATCHES_MAX: usize = WATCHES_MAX;
 pub const WATCHES_EACH: usize = 10_000;
 
 /// The maximum number of pending history reads per connection. Each can produce an answer of the maximum size.
@@ -392,15 +395,14 @@ impl Watches {
         }
         let mut rest = &changes[self.at..];
         while let Some(group) = Group::take(&mut rest) {
-            let mut visited = 0;
-            if group.events == ops::EVENTS_UNTOLD {
-                visited = self.ranges.len();
+            let has_events = group.events != ops::EVENTS_UNTOLD;
+            let mut visited =
+                if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            if !has_events || visited > MATCHES_MAX {
+                visited += self.ranges.len();
                 let all: Vec<Handle> = self.ranges.all().map(|(handle, _)| handle).collect();
                 all.into_iter().for_each(|handle| self.look_up(handle, group.revision, crowd));
             } else {
-                if self.hits.is_empty() {
-                    visited = self.find_hits::<S>(&group);
-                }
                 let (hits, events) = (std::mem::take(&mut self.hits), std::mem::take(&mut self.events));
                 let mut through = true;
                 for run in hits[self.told..].chunk_by(|a, b| a.handle == b.handle) {
@@ -449,7 +451,7 @@ impl Watches {
     }
 
     /// Matches a group's events against the watches. Sorts the hits by connection, watch and event. Returns the number of
-    /// matches that were skipped because their watch does not take the event now.
+    /// matches that were skipped because their watch does not take the event now. Beyond `MATCHES_MAX`, all are skipped.
     fn find_hits<S: Watcher>(&mut self, group: &Group<'_>) -> usize {
         let mut skipped = 0;
         self.hits.clear();
@@ -464,6 +466,9 @@ impl Watches {
                     skipped += 1;
                 }
             });
+            if hits.len() + skipped > MATCHES_MAX {
+                return skipped + std::mem::take(hits).len();
+            }
             if hits.len() > begin {
                 let start = self.events.len();
                 let end = start + S::encode(&event, before.as_ref(), &mut self.events);

@@ -1,10 +1,8 @@
 //! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
 //!
-//! The tree is a treap ordered by range start. Each node records the range with the greatest end in its subtree, so a search can
-//! skip subtrees that end before the key. The nodes live in one vector and nothing is hashed, so the order of visits is
-//! deterministic.
-
-use quorate_base::Rng;
+//! It is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with the greatest
+//! end in its subtree, so a search can skip subtrees that end before the key. The nodes live in one vector and nothing is hashed,
+//! so the order of visits is deterministic.
 
 /// Identifies a range until it is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,7 +15,6 @@ pub struct Ranges<T> {
     free: Vec<u32>,
     root: u32,
     len: usize,
-    priorities: Rng,
 }
 
 #[derive(Debug)]
@@ -27,7 +24,7 @@ struct Node<T> {
     end: Option<Box<[u8]>>,
     /// `None` if the node is free.
     value: Option<T>,
-    priority: u64,
+    height: u8,
     left: u32,
     right: u32,
     /// The node of this subtree that ends last.
@@ -38,8 +35,7 @@ const NONE: u32 = u32::MAX;
 
 impl<T> Default for Ranges<T> {
     fn default() -> Ranges<T> {
-        // The seed affects only the shape of the tree, not the results.
-        Ranges { nodes: Vec::new(), free: Vec::new(), root: NONE, len: 0, priorities: Rng::new(0) }
+        Ranges { nodes: Vec::new(), free: Vec::new(), root: NONE, len: 0 }
     }
 }
 
@@ -58,7 +54,7 @@ impl<T> Ranges<T> {
             start: start.into(),
             end: end.map(Into::into),
             value: Some(value),
-            priority: self.priorities.next_u64(),
+            height: 1,
             left: NONE,
             right: NONE,
             last: NONE,
@@ -74,9 +70,7 @@ impl<T> Ranges<T> {
             }
         };
         self.mend(at);
-        let (left, right) = self.split(self.root, at);
-        let left = self.merge(left, at);
-        self.root = self.merge(left, right);
+        self.root = self.with(self.root, at);
         self.len += 1;
         Handle(at)
     }
@@ -139,7 +133,7 @@ impl<T> Ranges<T> {
         (&self.nodes[a as usize].start, a) < (&self.nodes[b as usize].start, b)
     }
 
-    /// Recomputes `last` for the node `at`.
+    /// Recomputes `last` and `height` for the node `at`.
     fn mend(&mut self, at: u32) {
         let node = &self.nodes[at as usize];
         let mut last = at;
@@ -151,58 +145,80 @@ impl<T> Ranges<T> {
                 }
             }
         }
+        self.nodes[at as usize].height = 1 + self.height(node.left).max(self.height(node.right));
         self.nodes[at as usize].last = last;
     }
 
-    /// Splits a subtree into the nodes before `pivot` and the rest.
-    fn split(&mut self, at: u32, pivot: u32) -> (u32, u32) {
-        if at == NONE {
-            return (NONE, NONE);
-        }
-        if self.before(at, pivot) {
-            let (left, right) = self.split(self.nodes[at as usize].right, pivot);
-            self.nodes[at as usize].right = left;
-            self.mend(at);
-            (at, right)
-        } else {
-            let (left, right) = self.split(self.nodes[at as usize].left, pivot);
-            self.nodes[at as usize].left = right;
-            self.mend(at);
-            (left, at)
-        }
+    fn height(&self, at: u32) -> u8 {
+        self.nodes.get(at as usize).map_or(0, |node| node.height)
     }
 
-    /// Joins two trees. All nodes of `left` must sort before those of `right`.
-    fn merge(&mut self, left: u32, right: u32) -> u32 {
-        if left == NONE || right == NONE {
-            return if left == NONE { right } else { left };
+    /// The height of the left subtree minus that of the right one.
+    fn skew(&self, at: u32) -> i16 {
+        let node = &self.nodes[at as usize];
+        i16::from(self.height(node.left)) - i16::from(self.height(node.right))
+    }
+
+    fn child(&mut self, at: u32, is_left: bool) -> &mut u32 {
+        let node = &mut self.nodes[at as usize];
+        if is_left { &mut node.left } else { &mut node.right }
+    }
+
+    /// Moves a child into its parent's place, and returns it.
+    fn rotate(&mut self, at: u32, is_left: bool) -> u32 {
+        let child = *self.child(at, is_left);
+        *self.child(at, is_left) = std::mem::replace(self.child(child, !is_left), at);
+        self.mend(at);
+        self.mend(child);
+        child
+    }
+
+    /// Rebalances a subtree after one of its sides has changed, and returns its new root.
+    fn balance(&mut self, at: u32) -> u32 {
+        let skew = self.skew(at);
+        if skew.abs() < 2 {
+            self.mend(at);
+            return at;
         }
-        if self.nodes[left as usize].priority >= self.nodes[right as usize].priority {
-            let child = self.nodes[left as usize].right;
-            self.nodes[left as usize].right = self.merge(child, right);
-            self.mend(left);
-            left
-        } else {
-            let child = self.nodes[right as usize].left;
-            self.nodes[right as usize].left = self.merge(left, child);
-            self.mend(right);
-            right
+        let is_left = skew > 0;
+        let child = *self.child(at, is_left);
+        if self.skew(child) * skew < 0 {
+            *self.child(at, is_left) = self.rotate(child, !is_left);
         }
+        self.rotate(at, is_left)
+    }
+
+    fn with(&mut self, at: u32, new: u32) -> u32 {
+        if at == NONE {
+            return new;
+        }
+        let is_left = self.before(new, at);
+        let child = *self.child(at, is_left);
+        *self.child(at, is_left) = self.with(child, new);
+        self.balance(at)
     }
 
     fn without(&mut self, at: u32, gone: u32) -> u32 {
         assert_ne!(at, NONE, "a range with a value stands in the tree");
         let (left, right) = (self.nodes[at as usize].left, self.nodes[at as usize].right);
         if at == gone {
-            return self.merge(left, right);
+            if right == NONE {
+                return left;
+            }
+            let mut successor = right;
+            while self.nodes[successor as usize].left != NONE {
+                successor = self.nodes[successor as usize].left;
+            }
+            self.nodes[successor as usize].right = self.without(right, successor);
+            self.nodes[successor as usize].left = left;
+            return self.balance(successor);
         }
         if self.before(gone, at) {
             self.nodes[at as usize].left = self.without(left, gone);
         } else {
             self.nodes[at as usize].right = self.without(right, gone);
         }
-        self.mend(at);
-        at
+        self.balance(at)
     }
 }
 
@@ -221,6 +237,8 @@ fn ends_later(a: &Option<Box<[u8]>>, b: &Option<Box<[u8]>>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::Rng;
+
     use super::*;
 
     #[test]
@@ -260,5 +278,22 @@ mod tests {
 
     fn key(rng: &mut Rng) -> Vec<u8> {
         (0..rng.below(4)).map(|_| rng.below(3) as u8).collect()
+    }
+
+    #[test]
+    fn no_order_of_keys_makes_the_tree_deep() {
+        fn depth(ranges: &Ranges<()>, at: u32) -> u32 {
+            ranges
+                .nodes
+                .get(at as usize)
+                .map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
+        }
+        // An earlier version drew priorities from this generator, so these keys formed a chain.
+        let (mut rng, mut ranges) = (Rng::new(0), Ranges::default());
+        let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
+        let all: Vec<Handle> = keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
+        assert!(depth(&ranges, ranges.root) <= 15);
+        all.chunks(100).flat_map(|some| &some[1..]).for_each(|handle| ranges.remove(*handle).unwrap());
+        assert!(depth(&ranges, ranges.root) <= 6);
     }
 }

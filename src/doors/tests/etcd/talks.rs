@@ -54,6 +54,24 @@ fn a_put_is_visible_to_ranges_and_watches() {
     assert_eq!((revision(told), within(within(event, 2), 1)), (2, &b"k"[..]));
 }
 
+/// The matches of this revision are too many to collect in one turn, so the watches read it from history.
+#[test]
+fn a_deletion_of_many_keys_reaches_many_watches() {
+    let mut w = world();
+    let (mut writer, mut watcher) = (Client::new(&mut w, 0), Client::new(&mut w, 1));
+    fill(&mut w, &mut writer, 450, b"");
+    let (range, mut out) = (put(b"k", b"l"), Vec::new());
+    let stream = watcher.grpc.begin(&mut out, "/etcdserverpb.Watch/Watch");
+    (0..450).for_each(|_| watcher.grpc.say(&mut out, stream, &put(&range, b""), false));
+    assert_eq!(watcher.tell(&mut w, &out).len(), 450);
+    writer.call(&mut w, "/etcdserverpb.KV/DeleteRange", &range);
+    let events = watcher.tell(&mut w, &[]).into_iter().map(|heard| match heard {
+        Heard::Message(_, response) => fields(&response).filter(|(number, _)| *number == 11).count(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(events.collect::<Vec<_>>(), [450; 450]);
+}
+
 /// A range that exceeds one reply of the realm is read from a picture, and still arrives as one response.
 #[test]
 fn a_long_range_is_one_response_of_one_revision() {
