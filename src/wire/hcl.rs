@@ -178,9 +178,9 @@ impl<'a> Parser<'a> {
         let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
             return self.wants("a heredoc delimiter");
         };
-        let mut lines = Vec::new();
+        let (delimiter, mut lines) = (name.trim(), Vec::new());
         for line in body.split_inclusive('\n') {
-            if line.trim() == name.trim() {
+            if line.trim() == delimiter {
                 let length: usize = lines.iter().map(|line: &&str| line.len()).sum();
                 self.at += name.len() + 1 + length + line.trim_end().len();
                 let indent = if is_indented { line.len() - line.trim_start().len() } else { 0 };

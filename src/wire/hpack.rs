@@ -47,7 +47,8 @@ impl Decoder {
     /// Calls `each` with every name and value of a complete block. After an error the connection must close, because the dynamic
     /// table no longer matches the peer's.
     pub fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Result<(), Malformed> {
-        let mut total = 0;
+        // One byte can name a whole entry. Allow any use of the static table, but few repetitions of the dynamic one.
+        let (mut total, max) = (0, BLOCK_MAX.min(3 * TABLE + 64 * block.len()));
         while let Some(&first) = block.first() {
             if first & 0x80 != 0 {
                 let index = take_int(&mut block, 7).ok_or_else(|| broken("malformed index"))?;
@@ -77,7 +78,7 @@ impl Decoder {
                     false => self.spare = text,
                 }
             }
-            if total > BLOCK_MAX {
+            if total > max {
                 return Err(broken("the headers are too large"));
             }
         }
@@ -331,5 +332,15 @@ mod tests {
         assert_eq!(all[1], (b"content-type".to_vec(), b"application/grpc".to_vec()));
         assert_eq!(all[2], (b"grpc-message".to_vec(), vec![b'm'; 300]));
         assert_eq!(all[3], (b":status".to_vec(), b"503".to_vec()));
+    }
+
+    #[test]
+    fn a_small_block_cannot_repeat_a_large_entry() {
+        let (mut decoder, mut block) = (Decoder::default(), Vec::new());
+        put(&mut block, (0, b"name"), &[1; 4000]);
+        block[0] |= 0x40; // Adds the header to the table, with the index 62.
+        decoder.decode(&block, |_, _| {}).unwrap();
+        assert!(decoder.decode(&[0x80 | 62; 2], |_, _| {}).is_ok());
+        assert!(decoder.decode(&[0x80 | 62; 60], |_, _| {}).is_err());
     }
 }

@@ -11,6 +11,12 @@ use super::{ROWS, Wish, letters, page, value};
 
 /// The maximum number of instances that are counted for one service.
 const COUNTED: usize = 1_000;
+/// Each instance repeats the checks of its node, so a page shows only some of them, and only the start of their texts.
+const CHECKS_SHOWN: usize = 32;
+
+fn short(text: &str) -> &str {
+    &text[..text.floor_char_boundary(256)]
+}
 
 pub fn services(catalog: &State, Wish { at, after, .. }: &Wish) -> Value {
     let at = at.to_ascii_lowercase();
@@ -66,7 +72,7 @@ pub fn instances(catalog: &State, Wish { at, after, .. }: &Wish) -> Option<Value
         last = place.to_vec();
         rows.extend(catalog.instance(&last).map(|(node, service)| {
             let check =
-                |check: Check<'_>| json!({ "id": check.id, "status": check.status, "output": check.output });
+                |check: Check<'_>| json!({ "id": short(check.id), "status": short(check.status), "output": short(check.output) });
             json!({
                 "id": service.id,
                 "node": node.name,
@@ -74,7 +80,7 @@ pub fn instances(catalog: &State, Wish { at, after, .. }: &Wish) -> Option<Value
                 "tags": serde_json::from_str::<Value>(service.tags).unwrap_or_default(),
                 // `body` holds the fields of a JSON object without the braces.
                 "more": serde_json::from_str::<Value>(&format!("{{{}}}", service.body)).unwrap_or_default(),
-                "checks": checks(catalog, &node, &service).map(check).collect::<Vec<_>>(),
+                "checks": checks(catalog, &node, &service).take(CHECKS_SHOWN).map(check).collect::<Vec<_>>(),
             })
         }));
     }

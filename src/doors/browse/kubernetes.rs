@@ -5,11 +5,15 @@ use quorate_wire::protobuf::within;
 use serde_json::{Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";
+const NAME_MAX: usize = 1024;
 
 /// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
 pub fn object(value: &[u8]) -> Option<Value> {
     let unknown = value.strip_prefix(MAGIC)?;
-    let text = |message: &[u8], field: u64| String::from_utf8(within(message, field).to_vec()).ok();
+    let text = |message: &[u8], field: u64| {
+        let bytes = Some(within(message, field)).filter(|bytes| bytes.len() <= NAME_MAX)?;
+        String::from_utf8(bytes.to_vec()).ok()
+    };
     let (meta, metadata) = (within(unknown, 1), within(within(unknown, 2), 1));
     let kind = text(meta, 2).filter(|kind| !kind.is_empty())?;
     Some(json!({

@@ -242,7 +242,7 @@ fn put_node_of(
     object.entry("Datacenter").or_insert(datacenter.into());
     object.insert("Meta".into(), shapes::get(object, "NodeMeta").clone());
     let text = |name| shapes::text(object, name).map_err(decode_error);
-    let body = shapes::body(shapes::NODE, object).map_err(decode_error)?;
+    let body = shapes::node_body(object).map_err(decode_error)?;
     let node = Node {
         name: text("Node")?,
         id: text("ID")?,

@@ -80,7 +80,11 @@ fn block_on_prefix(
     if request.has("after") || request.has("limit") {
         // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
         let progress = reply.block_on(request, state.changed(Topic::Keys), &[Notice::Tree(prefix)]);
-        return (progress, request.has("after") || state.entries(prefix, b"").next().is_some());
+        // With ACLs, status 404 would reveal which prefixes have hidden keys.
+        return (
+            progress,
+            context.by.is_some() || request.has("after") || state.entries(prefix, b"").next().is_some(),
+        );
     }
     let look = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, can_read(context, key)));
     let Some((newest, is_seen)) = reply.largest(&Source::keys(state, prefix), look) else {

@@ -121,8 +121,9 @@ impl<'a> Prepared<'a> {
         let works = |status: &str| status == "passing" || !only_passing && status != "critical";
         let mut checks = instance_checks(state, node.name, service.id);
         let has = |wanted: &str, body: &str| {
+            let Some(pairs) = asks[wanted].as_object().filter(|pairs| !pairs.is_empty()) else { return true };
             let meta = &fields(body)["Meta"];
-            asks[wanted].as_object().into_iter().flatten().all(|(name, value)| meta.get(name) == Some(value))
+            pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
         };
         let tags = crate::catalog::lowercase_tags(service);
         let is_tag = |wanted: &str| tags.contains(&wanted.to_ascii_lowercase());

@@ -387,6 +387,16 @@ pub fn hashed_body(shape: &'static [Field], object: &Value, more: &[&[u8]]) -> R
     Ok(body)
 }
 
+/// The body of a node's record. Its size is limited, because responses repeat it for each service of the node.
+pub fn node_body(object: &Map<String, Value>) -> Result<String, String> {
+    let body = body(NODE, object)?;
+    if body.len() > 64 << 10 {
+        Err("a node's metadata and addresses may have at most 64 KiB".into())
+    } else {
+        Ok(body)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

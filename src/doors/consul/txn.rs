@@ -156,7 +156,7 @@ fn read_node(verb: Verb, fields: &Map<String, Value>, datacenter: &str, ops: &mu
     }
     let text = |name| shapes::text(&node, name).map_err(decode_error);
     let (name, id, address) = (text("Node")?, text("ID")?, text("Address")?);
-    let body = shapes::body(shapes::NODE, &node).map_err(decode_error)?;
+    let body = shapes::node_body(&node).map_err(decode_error)?;
     ops.push(&Op::Node(verb, Node { modify, name, id, address, body: &body, ..Node::default() }));
     Ok(Ok(()))
 }

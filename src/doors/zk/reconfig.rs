@@ -111,6 +111,14 @@ impl Reconfig {
     /// Computes the new servers, sorted by id, or the error code that ZooKeeper would return.
     fn wanted(&self, mut all: Vec<Server>) -> Result<Vec<Server>, i32> {
         let bad = code::BAD_ARGUMENTS;
+        // Each entry is compared with all others, and there are only 255 ids.
+        if [&self.joining, &self.leaving, &self.members]
+            .into_iter()
+            .flatten()
+            .any(|list| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256)
+        {
+            return Err(bad);
+        }
         let parts = |text: &Option<String>| -> Vec<String> {
             let text = text.as_deref().unwrap_or_default();
             let parts = text.split([',', '\n']).map(str::trim).filter(|part| !part.is_empty());
@@ -305,5 +313,14 @@ mod tests {
         assert_eq!(change.on_verdict(Nanos(0), Verdict::Outdated), Next::Wait(PAUSE));
         assert!(matches!(change.on_shown(PAUSE, &now), Next::Ask(_)));
         assert_eq!(change.on_verdict(PATIENCE, Verdict::Outdated), Next::Refuse(code::RECONFIG_IN_PROGRESS));
+    }
+
+    #[test]
+    fn a_very_long_list_is_rejected() {
+        let is_accepted = |times| {
+            let list = "1=a:1:2;3,2=b:1:2;3,".repeat(times);
+            asked([Some(&list), None, None], -1).wanted(Vec::new()).is_ok()
+        };
+        assert_eq!([100, 200].map(is_accepted), [true, false]);
     }
 }

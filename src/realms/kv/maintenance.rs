@@ -12,7 +12,7 @@ use super::ageing::Ageing;
 use super::auth::ITSELF;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::machine::CHECKPOINT_LEVEL;
+use crate::machine::{CHECKPOINT_LEVEL, LIMITS_LEVEL};
 use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
@@ -85,6 +85,8 @@ pub struct Maintenance {
 const TAG: &[u8; 1] = b"L";
 /// The maximum number of alarms. Further ones are ignored.
 const ALARMS_MAX: usize = 1_000;
+/// The bytes that one operation may add. Only puts that keep their values can exceed this.
+const COST_MAX: u64 = 4 << 20;
 
 /// etcd's estimates of the overhead of a put and of a lease, in bytes.
 const KEY_COST: u64 = 256;
@@ -201,8 +203,11 @@ impl Kv {
 
     /// Whether a move, alarms, the quota and the history's budget let an operation through.
     pub(super) fn admits(&mut self, op: &ArchivedOp) -> Result<(), Status> {
-        let cost = cost(op);
+        let cost = cost(op, |put| self.cost_of_put(put));
         self.source.admits(cost)?;
+        if cost > COST_MAX && self.level >= LIMITS_LEVEL {
+            return Err(Status::TooLarge);
+        }
         if self.maintenance.has(alarm::CORRUPT) && !only_reads(op) {
             return Err(Status::Corrupt);
         }
@@ -211,9 +216,10 @@ impl Kv {
 
     /// Like `admits`, for a single put.
     pub(super) fn admits_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
-        self.source.admits(cost_of_put(put))?;
+        let cost = self.cost_of_put(put);
+        self.source.admits(cost)?;
         let is_corrupt = self.maintenance.has(alarm::CORRUPT);
-        if is_corrupt { Err(Status::Corrupt) } else { self.has_room(cost_of_put(put)) }
+        if is_corrupt { Err(Status::Corrupt) } else { self.has_room(cost) }
     }
 
     fn has_room(&mut self, cost: u64) -> Result<(), Status> {
@@ -233,14 +239,17 @@ impl Kv {
         }
         Ok(())
     }
-}
 
-fn cost_of_put(put: &PutRef<'_>) -> u64 {
-    KEY_COST + (put.key.len() + put.value.len()) as u64
+    /// A put that keeps its value writes that value again.
+    fn cost_of_put(&self, put: &PutRef<'_>) -> u64 {
+        let keeps = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
+        let kept = keeps.then(|| self.store.at(put.key, super::store::NOW)).flatten();
+        KEY_COST + (put.key.len() + kept.map_or(put.value.len(), |kept| kept.value().len())) as u64
+    }
 }
 
 /// Estimates the bytes that an operation adds. For a transaction, the larger branch counts.
-fn cost(op: &ArchivedOp) -> u64 {
+fn cost(op: &ArchivedOp, cost_of_put: impl Fn(&PutRef<'_>) -> u64) -> u64 {
     let of_step =
         |step: &ArchivedStep| if let ArchivedStep::Put(put) = step { cost_of_put(&put.lying()) } else { 0 };
     let of_branch = |steps: &[ArchivedStep]| steps.iter().map(of_step).sum::<u64>();

@@ -145,6 +145,9 @@ pub const KEYS: &[Key] = &[
     switches("tls.internal_rpc.verify_server_hostname", "", |s, v| {
         s.tls.guard_servers("tls.internal_rpc.verify_server_hostname", v)
     }),
+    Key { usual: "[]", ..refused("http_config.block_endpoints", "", "restrict access with ACLs") },
+    Key { usual: "[]", ..refused("http_config.allow_write_http_from", "", "restrict writes with ACLs") },
+    refused("acl.enable_key_list_policy", "", "a token that may read keys may also list them"),
     refused("ca_path", "", ONE_FILE),
     refused("tls.defaults.ca_path", "", ONE_FILE),
     refused("tls.https.ca_path", "", ONE_FILE),

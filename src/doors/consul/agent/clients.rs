@@ -52,7 +52,7 @@ pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &
         ));
     }
     let meta = shapes::get(&object, "Meta").as_object().cloned().unwrap_or_default();
-    if let Some(fault) = meta_fault(&meta).or_else(|| shapes::body(shapes::NODE, &object).err()) {
+    if let Some(fault) = meta_fault(&meta).or_else(|| shapes::node_body(&object).err()) {
         return Err(Refused::new(400, format!("node_meta is invalid: {fault}")));
     }
     let address = Some(text("Address")?).filter(|address| !address.is_empty()).unwrap_or(&from);

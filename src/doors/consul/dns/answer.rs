@@ -262,7 +262,7 @@ fn put_texts(
     host: &Host,
     ttl: u32,
 ) -> Option<()> {
-    for (key, value) in &host.meta {
+    for (key, value) in host.meta.iter() {
         let is_bare = key.get(..8).is_some_and(|begin| begin.eq_ignore_ascii_case("rfc1035-"));
         let key = if is_bare { String::new() } else { format!("{key}=") };
         response.put(section, owner, Rtype::TXT, ttl, |out| {

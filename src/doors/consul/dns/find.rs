@@ -18,6 +18,8 @@ use crate::records::fields;
 
 /// The maximum number of cached names.
 const NAMES_MAX: usize = 1000;
+/// A cache of this size is cleared before it takes another name. A query template can give one large service many names.
+const BYTES_MAX: usize = 8 << 20;
 /// A result stays cached for this many nanoseconds per record, even if the catalog changes. This bounds the share of time spent
 /// on rebuilding it, however large or volatile the service is.
 const CACHE_NANOS_PER_RECORD: u64 = 50_000;
@@ -40,6 +42,7 @@ struct Cached<T> {
     /// The catalog index of the data's last change.
     changed: u64,
     until: Nanos,
+    bytes: usize,
 }
 
 impl<T> Cached<T> {
@@ -133,9 +136,13 @@ impl Finder {
             check.status != CRITICAL && !(config.only_passing && check.status != "passing")
         };
         cached(&mut self.services, name, now, state.service_changed(name), || {
-            let mut seen = 0;
+            let (mut seen, mut last) = (0, Host::default());
             let all = state.instances(name).inspect(|_| seen += 1);
-            (all.filter_map(|(node, service)| instance(state, &node, &service, is_well)).collect(), seen)
+            (
+                all.filter_map(|(node, service)| instance(state, &node, &service, &mut last, is_well))
+                    .collect(),
+                seen,
+            )
         })
     }
 
@@ -154,10 +161,11 @@ impl Finder {
         let changed = [state.service_changed(prepared.service()), state.changed(Topic::Queries), places];
         let changed = changed.into_iter().fold(0, u64::max);
         let all = cached(&mut self.queries, name, now, changed, || {
-            let mut seen = 0;
+            let (mut seen, mut last) = (0, Host::default());
             let all = state.instances(prepared.service()).inspect(|_| seen += 1);
             let fitting = all.filter(|(node, service)| prepared.fits(state, node, service));
-            let found = fitting.filter_map(|(node, service)| instance(state, &node, &service, |_| true));
+            let found =
+                fitting.filter_map(|(node, service)| instance(state, &node, &service, &mut last, |_| true));
             let mut found: Vec<Instance> = found.collect();
             if let Some(near) = &near {
                 // Nonnegative floats sort like their bit patterns.
@@ -180,7 +188,8 @@ impl Finder {
                     all.entry(own).or_insert_with(|| (node.name.into(), service.name.into()));
                 }
             }
-            self.owners = Cached { all, changed, until: now.plus(Nanos(seen * CACHE_NANOS_PER_RECORD)) };
+            self.owners =
+                Cached { all, changed, bytes: 0, until: now.plus(Nanos(seen * CACHE_NANOS_PER_RECORD)) };
         }
         self.owners.all.get(address)
     }
@@ -199,20 +208,32 @@ fn cached<'a>(
         if seen == 0 {
             return &[]; // Unknown names are not cached.
         }
-        if cache.len() >= NAMES_MAX {
+        cache.remove(name);
+        if cache.len() >= NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > BYTES_MAX {
             cache.clear();
         }
         let until = now.plus(Nanos(seen * CACHE_NANOS_PER_RECORD));
-        cache.insert(name.into(), Cached { all, changed, until });
+        cache.insert(name.into(), Cached { bytes: bytes_of(&all), all, changed, until });
     }
     &cache[name].all
 }
 
-/// Builds an instance. Returns `None` if the predicate rejects one of its checks.
+/// Estimates the memory of these instances.
+fn bytes_of(all: &[Instance]) -> usize {
+    let own = all.iter().flat_map(|one| {
+        one.tags.iter().chain([&one.service, &one.address, &one.host.node, &one.host.address])
+    });
+    let hosts = all.chunk_by(|one, next| std::sync::Arc::ptr_eq(&one.host.meta, &next.host.meta));
+    let meta = hosts.flat_map(|same| same[0].host.meta.iter()).flat_map(|(name, value)| [name, value]);
+    own.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
+}
+
+/// Builds an instance. Returns `None` if the predicate rejects one of its checks. `last` is the previous host.
 fn instance(
     state: &State,
     node: &Node<'_>,
     service: &Service<'_>,
+    last: &mut Host,
     is_healthy: impl Fn(&Check<'_>) -> bool,
 ) -> Option<Instance> {
     let mut warns = false;
@@ -223,7 +244,10 @@ fn instance(
         warns |= check.status == "warning";
     }
     let tags = serde_json::from_str(service.tags).unwrap_or_default();
-    Some(Instance { tags, ..Instance::new(host(node), service.name, &fields(service.body).into(), warns) })
+    if last.node != node.name {
+        *last = host(node);
+    }
+    Some(Instance { tags, ..Instance::new(last.clone(), service.name, &fields(service.body).into(), warns) })
 }
 
 fn host(node: &Node<'_>) -> Host {

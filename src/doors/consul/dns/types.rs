@@ -82,7 +82,8 @@ pub struct Host {
     pub node: String,
     /// An IP address or a host name.
     pub address: String,
-    pub meta: Vec<(String, String)>,
+    /// The instances of a node share it.
+    pub meta: std::sync::Arc<[(String, String)]>,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -28,7 +28,7 @@ impl Protocol {
         let (place, target) = (self.place.clone(), self.target.clone());
         match &self.kind[..] {
             "http" => Box::new(self.http.clone()),
-            "grpc" => Box::new(GrpcHealth { place, target, client: Grpc::default() }),
+            "grpc" => Box::new(GrpcHealth { place, target, client: Grpc::default(), received: 0 }),
             "h2ping" => Box::new(H2Ping { place, inbox: Vec::new() }),
             "script" => Box::new(Script(self.args.clone())),
             "host" => Box::new(Host(place)),
@@ -77,8 +77,10 @@ struct GrpcHealth {
     /// `HOST:PORT`, or `HOST:PORT/SERVICE`.
     target: String,
     client: Grpc,
+    received: usize,
 }
 
+const GRPC_RESPONSE_MAX: usize = 64 << 10;
 const SERVING: u64 = 1;
 const SERVING_WORDS: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
@@ -122,6 +124,10 @@ impl Talk for GrpcHealth {
                 Step::Say(out)
             }
             Event::Heard(bytes) => {
+                self.received += bytes.len();
+                if self.received > GRPC_RESPONSE_MAX {
+                    return critical("rpc error: code = ResourceExhausted desc = the response is too large");
+                }
                 let mut out = Vec::new();
                 match self.client.hear(bytes, &mut out) {
                     Err(why) => critical(why),
@@ -204,5 +210,18 @@ impl Talk for Script {
             Event::Failed { why, .. } => critical(why),
             _ => critical("Timed out running check"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grpc_check_stops_reading_an_endless_message() {
+        let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.talk();
+        check.go_on(Event::Connected);
+        let data = [&quorate_wire::http2::head(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]].concat();
+        assert!((0..10).any(|_| !matches!(check.go_on(Event::Heard(&data)), Step::Listen | Step::Say(_))));
     }
 }

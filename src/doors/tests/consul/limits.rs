@@ -144,3 +144,22 @@ fn session_ids_depend_on_the_secret_of_the_node() {
     });
     assert_ne!(one, other);
 }
+
+#[test]
+fn a_page_does_not_reveal_whether_hidden_keys_exist() {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let conn = connect(&mut world, 1);
+    assert_eq!(ask(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
+    let [hit, miss] =
+        ["s", "t"].map(|prefix| ask(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
+    assert_eq!(hit, miss);
+}
+
+#[test]
+fn a_node_with_huge_metadata_is_rejected() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let body = json!({"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"a": "b".repeat(100_000)}});
+    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
+}

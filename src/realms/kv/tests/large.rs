@@ -282,3 +282,17 @@ fn a_transaction_cannot_scan_a_range_again_and_again() {
         assert!((10..150).contains(&turns), "{turns}");
     }
 }
+
+#[test]
+fn the_values_that_a_transaction_keeps_count_towards_its_size() {
+    let mut kv = Kv::new();
+    (0..6).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 1 << 20])));
+    let then =
+        (0..6).map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() })).collect();
+    let payload = Op::Txn(Txn { nodes: vec![Node { then, ..Node::default() }] }).encode();
+    let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
+    let (at, mut effects) =
+        (Stamp { level: crate::machine::LIMITS_LEVEL, ..Stamp::default() }, Effects::of(true));
+    while kv.apply(&at, &command, &mut effects) == Flow::Again {}
+    assert_eq!(Reply::take(&mut &effects.reply[..]).unwrap().status, Status::TooLarge);
+}

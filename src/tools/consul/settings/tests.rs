@@ -112,3 +112,14 @@ fn invalid_settings_are_refused_with_a_remedy() {
     let dev = plan(&["-dev", "-ui"], "").unwrap();
     assert!(dev.forgets && dev.at == Some(Place::Tcp("127.0.0.1:8500".parse().unwrap())));
 }
+
+#[test]
+fn a_restriction_that_cannot_be_enforced_is_rejected() {
+    for file in [
+        r#"http_config { block_endpoints = ["/v1/acl"] }"#,
+        r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#,
+        "acl { enable_key_list_policy = true }",
+    ] {
+        assert!(plan(&[], file).is_err_and(|error| error.contains("is refused")), "{file}");
+    }
+}

@@ -107,7 +107,7 @@ fn responses_respect_all_size_limits() {
     let meta = vec![("k".into(), "v".repeat(250)); 9];
     let all: Vec<Instance> = (0..5000)
         .map(|n| host(&format!("n{n}"), &format!("10.1.{}.{}", n / 250, n % 250)))
-        .map(|host| instance(Host { meta: meta.clone(), ..host }, ""))
+        .map(|host| instance(Host { meta: meta.clone().into(), ..host }, ""))
         .collect();
     for rtype in [Rtype::A, Rtype::AAAA, Rtype::SRV, Rtype::ANY, Rtype::TXT] {
         for size in [None, Some(0), Some(512), Some(513), Some(1232), Some(4096), Some(65535)] {

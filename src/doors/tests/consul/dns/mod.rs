@@ -45,7 +45,7 @@ fn told(question: &Question, found: &Found<'_>) -> (Rcode, Vec<String>) {
 }
 
 fn host(node: &str, address: &str) -> Host {
-    Host { node: node.into(), address: address.into(), meta: vec![] }
+    Host { node: node.into(), address: address.into(), meta: [].into() }
 }
 
 fn instance(host: Host, address: &str) -> Instance {
@@ -58,7 +58,7 @@ fn web() -> Vec<Instance> {
     let meta = vec![("os".into(), "linux".into()), ("rfc1035-x".into(), "v=spf1".into())];
     let instance = |host, address: &str, port, weight| Instance { port, weight, ..instance(host, address) };
     vec![
-        instance(Host { meta, ..host("web1", "10.0.0.1") }, "", 80, 1),
+        instance(Host { meta: meta.into(), ..host("web1", "10.0.0.1") }, "", 80, 1),
         instance(host("web2", "10.0.0.2"), "10.1.1.2", 81, 2),
         instance(host("web3", "db.example.com"), "svc.example.com", 82, 1),
     ]
