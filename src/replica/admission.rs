@@ -1,15 +1,16 @@
-//! Admission: which messages a replica accepts. It accepts those of members; those of a stranger only if the stranger has
-//! shown a newer configuration that names it.
+//! Admission: which messages a replica accepts. Any handler may raise the epoch, and several send data to the caller, so this
+//! check comes before all of them.
 //!
-//! Any handler may raise the epoch, and several send data to the caller, so this check comes before all of them. A node that
-//! was down during changes of members, or has just joined, does not know the members that it must elect and follow.
-//! Therefore candidates, and leaders that begin to send their log, show the newest configuration in their log. A removed
-//! member has only an older one, and is shown the newer one.
+//! A replica accepts the messages of the members in its log. A node that was down during changes of members, or has just joined,
+//! does not know the members that it must elect and follow. Therefore candidates, and leaders that begin to send their log, show
+//! the newest configuration in their log. Anyone can forge that, so `claims` verifies it. A removed member has only an older
+//! configuration, and is shown the newer one.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
+use crate::claims::Claims;
 use crate::core::{Effect, Replica};
 
 /// An election raises the epoch by one, so no series of elections explains a larger leap.
@@ -21,10 +22,13 @@ const LOG_EVERY: Nanos = Nanos(60_000_000_000);
 pub(super) type ConfigPoint = (Epoch, Index);
 
 /// The last configuration that a node has shown: its place, and the node's role in it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Shown {
-    place: ConfigPoint,
-    role: Option<Role>,
+    pub place: ConfigPoint,
+    pub role: Option<Role>,
+    pub received_at: Nanos,
+    /// The configuration itself, if the node was a member when it sent it.
+    pub config: Option<Membership>,
     /// It does not name this node.
     lacks_me: bool,
 }
@@ -32,8 +36,9 @@ pub(super) struct Shown {
 /// The membership according to other nodes, and the count of refused messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
-    /// The newest configuration that another node has shown: its place, which only grows, and its members.
+    /// The newest configuration that an accepted node has shown: its place, which only grows, and its members.
     newest_shown: (ConfigPoint, Vec<Member>),
+    pub claims: Claims,
     removed: bool,
     /// The number of messages refused since the last log line, and the time of that line.
     refused: u64,
@@ -89,8 +94,7 @@ impl Replica {
             return true;
         }
         let newest = self.config_place();
-        // A stranger can forge the configuration that it shows. That only lets it take part in elections, for the sake of
-        // nodes that were down during changes of members. Messages on behalf of clients are accepted from members only.
+        // Messages on behalf of clients are accepted only from the members in this log.
         let is_for_clients = matches!(
             msg,
             Msg::Forward { .. }
@@ -102,9 +106,18 @@ impl Replica {
                 | Msg::AskLeaf { .. }
                 | Msg::HaveLeaf { .. }
         );
-        let shown = self.incarnations.shown(sender).filter(|shown| shown.place > newest && !is_for_clients);
-        if may(shown.and_then(|shown| shown.role)) && !planted::is(Bug::DeafToNewMembers) {
+        if !is_for_clients
+            && !planted::is(Bug::DeafToNewMembers)
+            && self.admits_new_member(now, sender, msg, may)
+        {
             return true;
+        }
+        if may(self.claimed_role(sender)) {
+            return self.ignore(now, sender, || {
+                "it claims to be a new member, and no known member has confirmed that yet; if you have not added it, replace \
+                 the peer secret or revoke its certificate"
+                    .into()
+            });
         }
         if campaigns {
             self.show_membership(sender.id);
@@ -115,11 +128,10 @@ impl Replica {
         })
     }
 
-    /// Whether some configuration in this log names the node, or it has shown a newer one that does.
+    /// Whether some configuration in this log names the node, or a newer one that it or a member has shown.
     pub fn may_know(&self, sender: MemberId) -> bool {
-        let newest = self.config_place();
-        let shown = self.incarnations.shown(sender).filter(|shown| shown.place > newest);
-        shown.is_some_and(|shown| shown.role.is_some())
+        self.claimed_role(sender).is_some()
+            || self.confirmed_roles(sender).next().is_some()
             || self.log.configs().iter().any(|(_, config)| config.names(sender))
     }
 
@@ -181,7 +193,7 @@ impl Replica {
 
     /// The place of the newest configuration. For one that the snapshot covers, the snapshot's epoch is used: no log has an
     /// older epoch after it.
-    fn config_place(&self) -> ConfigPoint {
+    pub(super) fn config_place(&self) -> ConfigPoint {
         let (at, base) = (self.log.config_at(), self.log.base());
         let epoch = if at > base.index { self.log.epoch(at) } else { None };
         (epoch.unwrap_or(base.epoch), at)
@@ -204,9 +216,13 @@ impl Replica {
         config: &Membership,
     ) {
         let lacks_me = !config.names(self.member_id());
-        self.note_shown(sender, Shown { place, role: config.role(sender), lacks_me });
+        let (role, kept) = (config.role(sender), self.is_in_force(sender).then(|| config.clone()));
+        self.note_shown(sender, Shown { place, role, received_at: now, config: kept, lacks_me });
         self.notice_removal();
-        if place > self.config_place().max(self.admission.newest_shown.0) && config.names(sender) {
+        if place > self.config_place().max(self.admission.newest_shown.0)
+            && config.names(sender)
+            && (self.confirmed_roles(sender).next().is_some() || self.accepts_claim(now, sender))
+        {
             self.admission.newest_shown = (place, config.members().to_vec());
         }
         let me = self.member_id();

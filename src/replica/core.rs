@@ -270,6 +270,7 @@ impl Replica {
             }
             Msg::Leaving => self.on_leader_gone(now, from),
             Msg::TakeOver { epoch } => self.on_take_over(now, from, epoch),
+            Msg::AskMembership => self.show_membership(from),
             Msg::Membership { epoch, at, config } => self.on_membership(now, sender, (epoch, at), &config),
             Msg::Forward { .. }
             | Msg::Touches { .. }
@@ -352,6 +353,7 @@ impl Replica {
                 | Msg::Ask { .. }
                 | Msg::Have { .. }
                 | Msg::Membership { .. }
+                | Msg::AskMembership
         );
         let early = planted::is(Bug::PromiseBeforeFlush);
         if binds && !early && !self.promise.is_durable() {

@@ -17,7 +17,7 @@ use crate::core::{Replica, State};
 const INCARNATIONS_MAX: usize = 64;
 
 /// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     boot: BootCount,
     promised: Epoch,
@@ -41,8 +41,12 @@ impl Incarnations {
         self.0.iter().filter(|(_, known)| known.refused).map(|(node, _)| *node).collect()
     }
 
-    pub fn shown(&self, node: MemberId) -> Option<Shown> {
-        self.0.get(&node)?.shown
+    pub fn shown(&self, node: MemberId) -> Option<&Shown> {
+        self.0.get(&node)?.shown.as_ref()
+    }
+
+    pub fn all_shown(&self) -> impl Iterator<Item = (MemberId, &Shown)> {
+        self.0.iter().filter_map(|(node, known)| Some((*node, known.shown.as_ref()?)))
     }
 
     pub fn key(&self, node: MemberId) -> Option<Fingerprint> {
@@ -99,6 +103,7 @@ impl Replica {
         let known = self.known(node);
         let Standing { boot, promised, last, newest } = standing;
         known.newest = newest;
+        known.key = None; // Each connection has to prove the key again.
         known.refused = boot < known.boot || promised < known.promised || last < known.held;
         if known.refused {
             return Err(format!(
@@ -191,7 +196,7 @@ impl Replica {
     /// Whether this incarnation may vote: a configuration in force in its log names it. The newest one alone does not decide,
     /// since it may never be committed.
     pub(super) fn may_vote(&self) -> bool {
-        self.config().names(self.member_id()) || self.role_in_force(self.member_id()).is_some()
+        self.is_in_force(self.member_id())
     }
 
     /// Whether this incarnation may campaign, and count its own vote.

@@ -15,6 +15,7 @@
 
 mod admission;
 mod bytes;
+mod claims;
 mod core;
 mod counts;
 mod durable;

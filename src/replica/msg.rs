@@ -190,6 +190,8 @@ pub enum Msg {
         at: Index,
         config: Membership,
     },
+    /// Requests a `Membership`. Releases before 0.3.1 ignore it.
+    AskMembership,
     /// A client of the sender requests this change from the leader.
     Change {
         id: u64,
@@ -220,7 +222,7 @@ pub enum Msg {
 }
 
 /// Kinds are numbered from 1, in the order in which they were added.
-const NEWEST_KIND: u8 = 28;
+const NEWEST_KIND: u8 = 29;
 
 /// Length with its checksum, checksum of the fixed part, length of the fixed part.
 const HEADER: usize = 16;
@@ -261,6 +263,7 @@ impl Msg {
             | Msg::Digest { .. }
             | Msg::Change { .. }
             | Msg::Changed { .. }
+            | Msg::AskMembership
             | Msg::Leaving => None,
         }
     }
@@ -346,6 +349,7 @@ impl Msg {
             }
             Msg::AskLeaf { at, request } => w.u8(27).u64(*at).bytes(request),
             Msg::HaveLeaf { at, bytes } => w.u8(28).u64(*at).bytes(bytes),
+            Msg::AskMembership => w.u8(29),
         };
         let fixed = (out.len() - start - HEADER) as u32;
         for batch in batches {
@@ -481,6 +485,7 @@ impl Msg {
             26 => Msg::Pull { epoch: r.epoch()?, index: r.index()?, since: r.index()?, offset: r.u64()? },
             27 => Msg::AskLeaf { at: r.u64()?, request: r.bytes()? },
             28 => Msg::HaveLeaf { at: r.u64()?, bytes: r.bytes()? },
+            29 => Msg::AskMembership,
             _ => return None,
         };
         batches.is_empty().then_some(msg)

@@ -298,6 +298,7 @@ impl Replica {
         self.peers.on_link_up(id);
         self.following.on_link_up(id);
         self.request_vote(id); // A request may have been lost with the old connection.
+        self.repeat_inquiry(now, id);
         self.finish_step(now);
     }
 

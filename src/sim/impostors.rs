@@ -1,16 +1,17 @@
 //! Removed members that still have the cluster's secret (`--strangers`). They forward admin orders signed with the keys of their
-//! old disks, and impersonate current members.
+//! old disks, impersonate current members, and show forged configurations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
-use quorate_base::{ConnId, Incarnation, MemberId, NodeId};
+use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
 use quorate_pipeline::lane::{Rx, Tx, lane};
 use quorate_pipeline::peer::{Asked, DOUBT, Desk, DirKey, Proofs, Question, Secrets, take_answer};
-use quorate_replica::Hello;
+use quorate_replica::{Hello, Msg};
 
 use crate::net::{NetNews, stranger};
+use crate::phases::Phase;
 use crate::world::World;
 
 /// The state of a connection that an impostor has opened.
@@ -74,6 +75,35 @@ impl World {
         if all.is_empty() { None } else { Some(*self.dice.pick(&all)) }
     }
 
+    /// Makes up a new voter, and returns it with the message that claims its membership. A node that cannot reach the other
+    /// members cannot refute that, so this happens only after the faults, while all voters follow one leader.
+    fn forge_membership(&mut self, to: NodeId) -> Option<(MemberId, Vec<u8>)> {
+        let me = MemberId { id: NodeId(9), incarnation: Incarnation(self.dice.next_u64()) };
+        let replica = |id: NodeId| self.machines[usize::from(id.0) - 1].replica();
+        let (config, leader) = (replica(to)?.config(), self.leader()?);
+        let is_settled = |voter: &Member| {
+            replica(voter.id).is_some_and(|node| {
+                node.leader() == Some(leader)
+                    && node.config() == config
+                    && node.log().config_at() <= node.commit()
+            })
+        };
+        let is_voter = config.is_voter(replica(to)?.member_id());
+        if !matches!(self.phase, Phase::Healing | Phase::Rest)
+            || !self.agenda.is_empty()
+            || !config.has_keys()
+            || !config.plan.steps.is_empty()
+            || !is_voter
+            || !config.voters().all(is_settled)
+        {
+            return None;
+        }
+        let config = Membership::new(vec![Member::new(me.id, me.incarnation, Role::Voter, "")]);
+        let mut claim = Vec::new();
+        Msg::Membership { epoch: Epoch(1 << 20), at: Index(1 << 40), config }.encode(&mut claim);
+        Some((me, claim))
+    }
+
     /// Forwards an order or impersonates a member. Returns false if no suitable identity exists.
     pub(super) fn impose(&mut self, at: usize, conn: ConnId, hello: Hello, words: &[u8]) -> bool {
         let Some(disk) = self.former() else { return false };
@@ -89,13 +119,16 @@ impl World {
             next = question.encode();
             About::Order(question)
         } else {
-            let Some(member) = self.keyed_member(with).filter(|member| *member != disk) else { return false };
+            let member =
+                self.keyed_member(with).filter(|member| *member != disk).map(|member| (member, Vec::new()));
+            let Some((member, claim)) = self.forge_membership(with).or(member) else { return false };
+            let words = [&claim, words].concat();
             let hello = proofs.sign(Hello { from: member, ..hello });
             hello.encode(&mut next);
             if proofs.secrets.is_none() {
-                next.extend_from_slice(words);
+                next.extend_from_slice(&words);
             }
-            About::Call(Box::new(hello), words.to_vec())
+            About::Call(Box::new(hello), words)
         };
         let talk = Talk { with, proofs, about, heard: Vec::new(), next, is_free: true };
         let Some(strangers) = &mut self.strangers else { return false };

@@ -43,12 +43,12 @@ impl Order {
         standing: quorate_replica::Standing,
         key: Option<Fingerprint>,
     ) {
-        key.into_iter().for_each(|key| self.replica.note_key(from, key));
         if let Err(why) = self.replica.on_hello(from, standing)
             && let Some(more) = self.throttle.event(now, "hello", from.id)
         {
             tracing::error!(more, "ignoring a peer: {why}");
         }
+        key.into_iter().for_each(|key| self.replica.note_key(from, key));
     }
 
     pub(super) fn carry_out(&mut self, now: Nanos) {

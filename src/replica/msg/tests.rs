@@ -64,6 +64,7 @@ fn samples() -> Vec<Msg> {
         Msg::Digest { index: Index(5), digest: 1 << 100 },
         Msg::Alive { epoch: Epoch(3), probe: 4, binds: 900 },
         Msg::Leaving,
+        Msg::AskMembership,
         Msg::Pull { epoch: Epoch(5), index: Index(9), since: Index(3), offset: 7 },
         Msg::AskLeaf { at: 8, request: vec![1, 2] },
         Msg::HaveLeaf { at: 8, bytes: vec![3] },

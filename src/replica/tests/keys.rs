@@ -4,13 +4,13 @@ use quorate_base::{Fingerprint, Step};
 
 use super::*;
 
-fn key(id: u8) -> Fingerprint {
+pub fn key(id: u8) -> Fingerprint {
     Fingerprint([id; 16])
 }
 
 impl Cluster {
     /// All nodes have connected, and know each other's keys.
-    fn show_keys(&mut self) {
+    pub(super) fn show_keys(&mut self) {
         let voters: Vec<MemberId> = self.nodes.iter().map(Replica::member_id).collect();
         for node in &mut self.nodes {
             voters.iter().for_each(|&sender| node.note_key(sender, key(sender.id.0)));

@@ -149,3 +149,109 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
     world.run(500);
     assert_eq!(world.node(NodeId(3)).commit(), index);
 }
+
+/// A cluster of three with recorded keys. Nodes 4 and 5 run, but are no members.
+fn with_keys() -> Cluster {
+    let mut world = Cluster::new(5);
+    world.found(5, &Membership::of_voters(3));
+    world.show_keys();
+    world.nodes.iter_mut().for_each(|node| node.level = 2);
+    world.run(3_000);
+    assert!(world.node(NodeId(3)).config().has_keys());
+    world
+}
+
+const FOURTH: MemberId = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
+
+fn forged_membership() -> Msg {
+    Msg::Membership { epoch: Epoch(99), at: Index(99), config: Membership::of_voters(4) }
+}
+
+impl Cluster {
+    /// Whether the node answers or passes on any request of this sender for its log or its state.
+    fn serves_data(&mut self, at: NodeId, from: MemberId) -> bool {
+        let (now, node, index) = (self.now, self.node(at), Index(1));
+        let epoch = node.promised();
+        let requests = [
+            Msg::Ask { index },
+            Msg::Want { epoch, index, offset: 0 },
+            Msg::Pull { epoch, index, since: Index(0), offset: 0 },
+        ];
+        requests.into_iter().any(|request| node.on_message(now, from, request).is_some())
+            || node.out.iter().any(|effect| matches!(effect, Effect::Send { msg: Msg::Have { .. }, .. }))
+    }
+
+    /// Cuts off node 3, and adds node 4 as a voter.
+    fn add_voter_without_third(&mut self) {
+        self.cut = vec![NodeId(3)];
+        self.run(5_000);
+        for role in [Role::Learner, Role::Voter] {
+            self.change(|config| config.with(Member::new(FOURTH.id, FOURTH.incarnation, role, "")));
+        }
+    }
+}
+
+#[test]
+fn a_forged_configuration_gives_no_access_to_the_log() {
+    for cut in [vec![], vec![NodeId(3)]] {
+        let mut world = with_keys();
+        world.cut = cut;
+        for id in (1..=3).map(NodeId).cycle().take(60) {
+            world.tell(id, FOURTH, forged_membership());
+            assert!(!world.serves_data(id, FOURTH), "node {id}");
+            world.run(200);
+        }
+    }
+}
+
+/// As a leader, the stranger could append a configuration that makes it a member.
+#[test]
+fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
+    let mut world = with_keys();
+    for round in 0..300 {
+        if round % 100 == 50 {
+            world.cut = vec![world.leader()];
+        } else if round % 100 == 0 {
+            world.cut.clear();
+        }
+        let connected: Vec<NodeId> = (1..=3).map(NodeId).filter(|id| !world.cut.contains(id)).collect();
+        world.run(100);
+        for id in connected {
+            world.tell(id, FOURTH, forged_membership());
+            assert_eq!(world.node(id).contacts().len(), 2, "node {id} dials the stranger");
+            messages(Epoch(99)).into_iter().for_each(|msg| world.tell(id, FOURTH, msg));
+            assert!(world.node(id).promised() < Epoch(99), "node {id} in round {round}");
+        }
+    }
+}
+
+#[test]
+fn a_known_member_confirms_a_new_one_and_its_key() {
+    let mut world = with_keys();
+    world.add_voter_without_third();
+    let (leader, now) = (world.leader(), world.now);
+    world.node(leader).transfer(now, FOURTH.id).unwrap();
+    world.run(1_000);
+    // With another key, the same id and incarnation are rejected.
+    world.node(NodeId(3)).note_key(FOURTH, super::keys::key(9));
+    world.cut.clear();
+    world.relink();
+    world.run(500);
+    assert!(!world.node(NodeId(3)).config().names(FOURTH) && !world.serves_data(NodeId(3), FOURTH));
+    world.show_keys();
+    world.run(300);
+    assert_eq!(world.node(NodeId(3)).commit(), world.node(FOURTH.id).commit());
+}
+
+#[test]
+fn a_node_whose_known_members_are_all_gone_still_elects_and_follows_a_new_one() {
+    let mut world = with_keys();
+    world.add_voter_without_third();
+    world.change(|config| config.without(NodeId(2)));
+    world.cut = vec![NodeId(1), NodeId(2)];
+    world.relink();
+    world.run(10_000);
+    let index = world.propose(FOURTH.id);
+    world.run(500);
+    assert_eq!(world.node(NodeId(3)).commit(), index);
+}
