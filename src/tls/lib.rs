@@ -7,6 +7,7 @@
 //! peers. So a client's certificate of the same authority cannot pass for a node's. A certificate for several nodes has the name
 //! of each. `*.quorate` names no node, since a wildcard covers no name directly below the top.
 
+mod authorities;
 #[cfg(feature = "server")]
 mod name;
 #[cfg(feature = "server")]
@@ -14,6 +15,8 @@ mod node;
 #[cfg(feature = "server")]
 mod shown;
 mod socket;
+#[cfg(all(test, feature = "server"))]
+mod tests;
 #[cfg(feature = "server")]
 mod trust;
 
@@ -26,6 +29,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, Error, RootCertStore};
 
+use self::authorities::Verifiers;
 pub use self::socket::Socket;
 #[cfg(feature = "server")]
 pub use self::{
@@ -61,12 +65,16 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, BadTls> {
 
 /// The configuration for clients of doors. `ca` has the servers' authorities, `own` the client's certificate and key.
 pub fn client(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, BadTls> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(ca, &certificates(ca)?)?, provider());
-    let verifier = verifier.build().map_err(|e| bad(ca, e.to_string()))?;
+    let verifier = Verifiers::new(ca, &certificates(ca)?, |roots| {
+        WebPkiServerVerifier::builder_with_provider(roots, provider())
+            .build()
+            .map_err(|e| bad(ca, e.to_string()))
+    })?;
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| bad(ca, e.to_string()))?
-        .with_webpki_verifier(verifier);
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let Some((cert, key)) = own else { return Ok(Arc::new(config.with_no_client_auth())) };
     let read = PrivateKeyDer::from_pem_file(key);
     let secret = read.map_err(|why| bad(key, format!("no private key can be read: {why}")))?;

@@ -70,17 +70,20 @@ impl Papers {
     /// Checks that this node's certificate is valid today for those who trust the same authorities.
     pub fn check(&self) -> Result<(), BadTls> {
         let Some(trust) = &self.trust else { return Ok(()) };
-        verify(&self.chain[0], &self.chain[1..], trust.roots(), UnixTime::now()).map_err(|why| {
-            let ca = self.paths.ca.as_deref().unwrap_or(Path::new("")).display();
-            let why = words(&why);
-            bad(
-                &self.paths.cert,
-                format!(
-                    "verification against the authority in {ca} failed: {why}; have that authority issue \
+        let roots = trust.roots_for(&self.chain[0]);
+        roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(
+            |why| {
+                let ca = self.paths.ca.as_deref().unwrap_or(Path::new("")).display();
+                let why = words(&why);
+                bad(
+                    &self.paths.cert,
+                    format!(
+                        "verification against the authority in {ca} failed: {why}; have that authority issue \
                 a new certificate"
-                ),
-            )
-        })
+                    ),
+                )
+            },
+        )
     }
 
     /// The nodes whose ids this certificate proves.

@@ -7,14 +7,14 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 
 use super::shown::{self, Shown};
-use super::{BadTls, bad, certificates, identity, provider};
+use super::{BadTls, Verifiers, bad, certificates, identity, provider};
 
 /// The names that a valid certificate must have, too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,12 +52,12 @@ impl Names {
 pub struct Trust {
     ca: PathBuf,
     authorities: Vec<CertificateDer<'static>>,
-    roots: Arc<RootCertStore>,
+    roots: Arc<Verifiers<RootCertStore>>,
     /// The lists, with their file.
     revoked: Option<(PathBuf, Vec<CertificateRevocationListDer<'static>>)>,
     /// Verify the certificates of both sides of a connection: the same peers may dial and be dialled.
-    dialled: Arc<WebPkiServerVerifier>,
-    callers: Arc<dyn ClientCertVerifier>,
+    dialled: Arc<Verifiers<WebPkiServerVerifier>>,
+    callers: Arc<Verifiers<dyn ClientCertVerifier>>,
 }
 
 impl Trust {
@@ -67,39 +67,33 @@ impl Trust {
         let revoked = crl.map(|file| lists(file, ca, &roots).map(|lists| (file.to_owned(), lists)));
         let revoked = revoked.transpose()?;
         let crls = || revoked.iter().flat_map(|(_, lists)| lists).cloned();
+        let useless = |why: VerifierBuilderError| bad(crl.unwrap_or(ca), why.to_string());
         // A certificate of an authority without a list is accepted.
-        let dialled = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
-        let dialled = dialled.with_crls(crls()).allow_unknown_revocation_status().build();
-        let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-        let callers = callers.with_crls(crls()).allow_unknown_revocation_status().build();
-        let useless = |why: String| bad(crl.unwrap_or(ca), why);
-        Ok(Trust {
-            ca: ca.to_owned(),
-            dialled: dialled.map_err(|e| useless(e.to_string()))?,
-            callers: callers.map_err(|e| useless(e.to_string()))?,
-            authorities,
-            roots,
-            revoked,
-        })
+        let dialled = Verifiers::new(ca, &authorities, |roots| {
+            let builder = WebPkiServerVerifier::builder_with_provider(roots, provider());
+            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(useless)
+        })?;
+        let callers = Verifiers::new(ca, &authorities, |roots| {
+            let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
+            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(useless)
+        })?;
+        let roots = Verifiers::new(ca, &authorities, Ok)?;
+        Ok(Trust { ca: ca.to_owned(), dialled, callers, authorities, roots, revoked })
     }
 
-    pub fn roots(&self) -> &Arc<RootCertStore> {
-        &self.roots
+    /// The anchors against which this certificate is verified.
+    pub fn roots_for(&self, certificate: &CertificateDer<'_>) -> Result<&RootCertStore, Error> {
+        self.roots.of(certificate)
     }
 
     /// Verifies clients of a door. `required`: clients without a certificate are refused.
     pub fn callers(&self, required: bool, names: Names) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(Callers {
-            judge: self.callers.clone(),
-            authorities: self.authorities.clone(),
-            required,
-            names,
-        })
+        Arc::new(Callers { judge: self.callers.clone(), required, names })
     }
 
     /// Verifies dialled peers: the certificate must be valid. The peer stage checks which node it belongs to.
     pub fn dialled(&self, names: Names) -> Dialled {
-        Dialled { judge: Some(self.dialled.clone()), authorities: self.authorities.clone(), names }
+        Dialled { judge: Some(self.dialled.clone()), names }
     }
 
     /// Whether a certificate that a peer has shown has been revoked since.
@@ -108,7 +102,10 @@ impl Trust {
             return false;
         };
         let said = [
-            self.callers.verify_client_cert(own, between, UnixTime::now()).err(),
+            self.callers
+                .of(own)
+                .and_then(|judge| judge.verify_client_cert(own, between, UnixTime::now()))
+                .err(),
             self.dialled.verify_server_cert(own, between, &nobody(), &[], UnixTime::now()).err(),
         ];
         said.contains(&Some(CertificateError::Revoked.into()))
@@ -158,9 +155,8 @@ fn lists(
 
 /// Whether a certificate was refused only because it is an authority's own, as `openssl req -x509` makes them. Go accepts those.
 /// That grants nothing new: the owner of the key could issue any certificate. An expired one fails with another error.
-fn is_authority_itself(authorities: &[CertificateDer<'_>], own: &CertificateDer<'_>, why: &Error) -> bool {
-    matches!(why, Error::InvalidCertificate(CertificateError::Other(_)))
-        && authorities.iter().any(|known| known == own)
+fn is_authority_itself<V: ?Sized>(verifiers: &Verifiers<V>, own: &CertificateDer<'_>, why: &Error) -> bool {
+    matches!(why, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(own)
 }
 
 /// A placeholder: this name is not checked.
@@ -171,8 +167,7 @@ fn nobody() -> ServerName<'static> {
 /// Verifies the clients and peers that dial this node.
 #[derive(Debug)]
 struct Callers {
-    judge: Arc<dyn ClientCertVerifier>,
-    authorities: Vec<CertificateDer<'static>>,
+    judge: Arc<Verifiers<dyn ClientCertVerifier>>,
     required: bool,
     names: Names,
 }
@@ -183,7 +178,7 @@ impl ClientCertVerifier for Callers {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.judge.root_hint_subjects()
+        self.judge.of_listed.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -192,8 +187,8 @@ impl ClientCertVerifier for Callers {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.judge.verify_client_cert(own, between, now) {
-            Err(why) if !is_authority_itself(&self.authorities, own, &why) => Err(why),
+        match self.judge.of(own)?.verify_client_cert(own, between, now) {
+            Err(why) if !is_authority_itself(&self.judge, own, &why) => Err(why),
             _ => self.names.check(own).map(|()| ClientCertVerified::assertion()),
         }
     }
@@ -204,7 +199,7 @@ impl ClientCertVerifier for Callers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge.verify_tls12_signature(message, cert, dss)
+        self.judge.of_listed.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -213,11 +208,11 @@ impl ClientCertVerifier for Callers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge.verify_tls13_signature(message, cert, dss)
+        self.judge.of_listed.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.judge.supported_verify_schemes()
+        self.judge.of_listed.supported_verify_schemes()
     }
 }
 
@@ -225,14 +220,13 @@ impl ClientCertVerifier for Callers {
 #[derive(Debug)]
 pub struct Dialled {
     /// `None`: every certificate is accepted.
-    judge: Option<Arc<WebPkiServerVerifier>>,
-    authorities: Vec<CertificateDer<'static>>,
+    judge: Option<Arc<Verifiers<WebPkiServerVerifier>>>,
     names: Names,
 }
 
 impl Dialled {
     pub fn anybody() -> Dialled {
-        Dialled { judge: None, authorities: Vec::new(), names: Names::Any }
+        Dialled { judge: None, names: Names::Any }
     }
 }
 
@@ -253,7 +247,7 @@ impl ServerCertVerifier for Dialled {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
-            Err(why) if is_authority_itself(&self.authorities, own, &why) => {}
+            Err(why) if self.judge.as_ref().is_some_and(|judge| is_authority_itself(judge, own, &why)) => {}
             Err(why) => return Err(why),
         }
         self.names.check(own).map(|()| ServerCertVerified::assertion())

@@ -1,0 +1,67 @@
+//! Which certificates of an authority file may issue others.
+
+use std::path::Path;
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::{ClientConnection, ServerConfig, ServerConnection};
+
+use super::*;
+
+fn params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
+}
+
+/// Whether a door, a dialling peer and a client accept the certificate.
+fn verdicts(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
+    let (trust, now) = (Trust::load(ca, None).unwrap(), UnixTime::now());
+    let name = ServerName::try_from("localhost").unwrap();
+    let config =
+        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
+    let config = config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
+    let mut server = ServerConnection::new(config.into()).unwrap();
+    let mut client = ClientConnection::new(client(ca, None).unwrap(), name.clone()).unwrap();
+    let (mut hello, mut response) = (Vec::new(), Vec::new());
+    client.write_tls(&mut hello).unwrap();
+    server.read_tls(&mut &hello[..]).unwrap();
+    server.process_new_packets().unwrap();
+    server.write_tls(&mut response).unwrap();
+    client.read_tls(&mut &response[..]).unwrap();
+    [
+        trust.callers(true, Names::Any).verify_client_cert(certificate, &[], now).is_ok(),
+        trust.dialled(Names::Any).verify_server_cert(certificate, &[], &name, &[], now).is_ok(),
+        client.process_new_packets().is_ok() && !client.is_handshaking(),
+    ]
+}
+
+#[test]
+fn only_an_authority_issues_certificates() {
+    let authority = || IsCa::Ca(BasicConstraints::Unconstrained);
+    let mut other = params("another authority");
+    other.is_ca = authority();
+    let other = other.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+    for (is_ca, usages, may_issue) in [
+        (authority(), vec![], true),
+        (authority(), vec![KeyUsagePurpose::KeyCertSign], true),
+        (IsCa::ExplicitNoCa, vec![], false),
+        (IsCa::NoCa, vec![], false),
+        (authority(), vec![KeyUsagePurpose::DigitalSignature], false),
+    ] {
+        let (case, key) = (format!("{is_ca:?} with {usages:?}"), KeyPair::generate().unwrap());
+        let mut listed = params("listed");
+        (listed.is_ca, listed.key_usages) = (is_ca, usages);
+        let own = listed.self_signed(&key).unwrap();
+        let issued = params("root").signed_by(&key, &Issuer::from_params(&listed, &key)).unwrap();
+        for others in ["", &other] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, own.pem() + others).unwrap();
+            assert_eq!(verdicts(file.path(), issued.der(), &key), [may_issue; 3], "{case}");
+            let is_leaf = listed.is_ca != authority();
+            assert_eq!(verdicts(file.path(), own.der(), &key), [true, true, is_leaf], "{case}, itself");
+        }
+    }
+}
