@@ -14,6 +14,7 @@ use quorate_realms::tree::ops::op;
 pub struct Session<R> {
     /// 0 until a server has assigned an id.
     pub id: u64,
+    password: Vec<u8>,
     /// The highest zxid in any response.
     pub last_zxid: u64,
     /// The handshake of the current connection is complete.
@@ -52,6 +53,7 @@ impl<R> Session<R> {
         let (pending, inbox) = (VecDeque::new(), Vec::new());
         Session {
             id: 0,
+            password: Vec::new(),
             last_zxid: 0,
             is_open: false,
             pending,
@@ -65,13 +67,13 @@ impl<R> Session<R> {
     /// The request that opens or resumes the session on a new connection.
     pub fn handshake(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        let password = if self.id == 0 { [0; 16] } else { wire::password(self.id) };
+        let password = if self.id == 0 { &[0; 16] } else { &self.password[..] };
         wire::framed(&mut out, |out| {
             out.put_i32(0);
             out.put_i64(self.last_zxid as i64);
             out.put_i32(self.timeout_ms);
             out.put_i64(self.id as i64);
-            out.put_bytes(&password);
+            out.put_bytes(password);
             out.put_bool(false);
         });
         out
@@ -163,6 +165,7 @@ impl<R> Session<R> {
         if self.id != 0 && id != self.id {
             return Err(format!("22: the client requested session {:x} and received {id:x}", self.id));
         }
+        self.password = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
         (self.id, self.is_open, self.sent_at) = (id, true, now);
         Ok(Frame::Connected)
     }

@@ -20,6 +20,7 @@ mod locals;
 mod login;
 mod long;
 pub mod pages;
+mod passwords;
 mod reconfig;
 mod refusals;
 pub mod sasl;
@@ -128,8 +129,9 @@ pub struct Zk {
     /// `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// Each session's current connection on this lane.
-    conns: ById<ConnId>,
+    /// Each session's current connection on this lane, and whether its password is derived from the secret.
+    conns: ById<(ConnId, bool)>,
+    passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
     spoken: BTreeMap<ConnId, u64>,
     /// When this lane found that the node has no leader.
@@ -164,6 +166,7 @@ impl Zk {
             users: None,
             watches: Watches::default(),
             conns: ById::default(),
+            passwords: passwords::Passwords::default(),
             spoken: BTreeMap::new(),
             leaderless_since: None,
             zxid: 0,
@@ -183,6 +186,11 @@ impl Zk {
     /// Sets the users who may log in with SASL.
     pub fn admit(&mut self, users: Option<Arc<sasl::Users>>) {
         self.users = users;
+    }
+
+    /// Sets the random bytes that become the secret for session passwords, if the cluster has none yet.
+    pub fn propose_secret(&mut self, random: [u8; 32]) {
+        self.passwords.proposal = random;
     }
 
     /// The number of watches on this lane.
@@ -273,7 +281,7 @@ impl Zk {
     }
 
     fn hang_up_on(&mut self, id: u64, why: &'static str, crowd: &mut impl Crowd<Session>) {
-        if let Some(&conn) = self.conns.get(&id) {
+        if let Some(&(conn, _)) = self.conns.get(&id) {
             crowd.visit(conn, |session, cx| session.lose(cx, why));
         }
     }
@@ -331,7 +339,8 @@ impl Door for Zk {
         self.watches.forget(conn);
         self.changing.retain(|(waits, _)| *waits != conn);
         self.spoken.remove(&conn);
-        if self.conns.get(&session.id()) == Some(&conn) {
+        self.passwords.waiting.remove(&conn);
+        if self.conns.get(&session.id()).is_some_and(|(current, _)| *current == conn) {
             self.conns.remove(&session.id());
         }
         self.board.addresses.go(session.stats().from.ip());

@@ -66,6 +66,7 @@ struct Local {
     connections: u32,
     /// When the session expires if it has no connection.
     until: Nanos,
+    has_secret: bool,
 }
 
 impl Register {
@@ -82,22 +83,22 @@ impl Register {
         self.live.lock().expect("the lock is not poisoned")
     }
 
-    pub fn open(&self, node: NodeId, now: Nanos) -> u64 {
+    pub fn open(&self, node: NodeId, now: Nanos, has_secret: bool) -> u64 {
         let id = u64::from(node.0) << 56 | self.next.fetch_add(1, Ordering::Relaxed) & LOW;
         let mut live = self.live();
         if live.sessions.len() >= live.sweep_at {
             live.sessions.retain(|_, local| local.connections > 0 || now < local.until);
             live.sweep_at = 2 * live.sessions.len() + 64;
         }
-        live.sessions.insert(id, Local { connections: 1, until: Nanos(0) });
+        live.sessions.insert(id, Local { connections: 1, until: Nanos(0), has_secret });
         id
     }
 
-    /// Attaches a new connection. Returns false if the session is unknown or expired.
-    pub fn attach(&self, id: u64, now: Nanos) -> bool {
+    /// Attaches a new connection. Returns false if the session is unknown or expired, or has the other kind of password.
+    pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut live = self.live();
         let local = live.sessions.get_mut(&id).filter(|local| local.connections > 0 || now < local.until);
-        local.map(|local| local.connections += 1).is_some()
+        local.filter(|local| local.has_secret == has_secret).map(|local| local.connections += 1).is_some()
     }
 
     /// Detaches a closed connection.
@@ -135,8 +136,8 @@ impl Session {
     pub(super) fn begin_local(&mut self, door: &mut Zk, cx: &mut Cx<'_>, asked: u64) -> bool {
         let locals = &door.board.locals;
         self.id = match asked {
-            0 => locals.open(door.origin.node(), cx.now),
-            id if locals.attach(id, cx.now) => id,
+            0 => locals.open(door.origin.node(), cx.now, self.has_secret),
+            id if locals.attach(id, cx.now, self.has_secret) => id,
             _ => return false,
         };
         self.scope = Scope::Local;
@@ -158,10 +159,9 @@ impl Session {
             session: self.id,
             request: 0,
         };
-        let timeout = self.timeout_ms.to_be_bytes();
         self.scope = Scope::Rising;
         door.board.locals.close(self.id);
-        cx.write(&write, RISEN, |out| out.extend_from_slice(&timeout));
+        cx.write(&write, RISEN, |out| self.write_terms(out));
     }
 
     /// The session id for command envelopes. It is 0 for a local session, which the realm does not know.
@@ -185,16 +185,16 @@ mod tests {
     fn a_disconnected_session_lasts_until_its_timeout() {
         let register = Register::default();
         register.begin_at(u64::MAX);
-        let [one, two] = [(); 2].map(|()| register.open(NodeId(3), Nanos(0)));
+        let [one, two] = [(); 2].map(|()| register.open(NodeId(3), Nanos(0), true));
         assert!(one != two && one >> 56 == 3 && two >> 56 == 3);
-        assert!(register.attach(one, Nanos(5)), "the server has not noticed the disconnect");
+        assert!(register.attach(one, Nanos(5), true), "the server has not noticed the disconnect");
         register.leave(one, Nanos(10));
         register.leave(one, Nanos(20));
-        assert!(register.attach(one, Nanos(19)));
+        assert!(register.attach(one, Nanos(19), true));
         register.leave(one, Nanos(30));
-        assert!(!register.attach(one, Nanos(30)) && !register.attach(77, Nanos(0)));
+        assert!(!register.attach(one, Nanos(30), true) && !register.attach(77, Nanos(0), true));
         register.close(two);
-        (0..64).for_each(|_| _ = register.open(NodeId(3), Nanos(99)));
+        (0..64).for_each(|_| _ = register.open(NodeId(3), Nanos(99), true));
         assert_eq!(register.len(), 64, "expired sessions are removed");
     }
 }

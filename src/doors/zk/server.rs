@@ -151,6 +151,7 @@ pub struct Server {
     config: Arc<Config>,
     board: Arc<Board>,
     users: Option<Arc<Users>>,
+    proposed_secret: [u8; 32],
 }
 
 impl quorate_door::Server for Server {
@@ -182,12 +183,20 @@ impl quorate_door::Server for Server {
             let users = users.map_err(|why| bad("zk-sasl", format!("{}: {why}", file.display())))?;
             Ok(Arc::new(Users::new(users, host.random)))
         });
-        Ok(Server { config: Arc::new(config.clone()), board: Arc::new(board), users: users.transpose()? })
+        let mut proposed_secret = [0; 32];
+        proposed_secret.as_chunks_mut().0.fill_with(|| (host.random)().to_le_bytes());
+        Ok(Server {
+            config: Arc::new(config.clone()),
+            board: Arc::new(board),
+            users: users.transpose()?,
+            proposed_secret,
+        })
     }
 
     fn lane(&self, origin: Origin) -> Zk {
         let mut door = Zk::new(origin, self.config.clone(), self.board.clone());
         door.admit(self.users.clone());
+        door.propose_secret(self.proposed_secret);
         door
     }
 

@@ -110,6 +110,8 @@ pub struct Session {
     /// Fields of the handshake request, kept until it is answered.
     pub(super) last_zxid: i64,
     pub(super) wants_flag: bool,
+    /// The session's password is derived from the cluster's secret.
+    pub(super) has_secret: bool,
     /// The session moved or ended before its handshake was answered.
     pub(super) lost: bool,
 }
@@ -141,6 +143,7 @@ impl Session {
             held_bytes: 0,
             last_zxid: 0,
             wants_flag: false,
+            has_secret: false,
             lost: false,
         }
     }
@@ -229,24 +232,6 @@ impl Session {
             }
         }
         Taken { bytes: taken, stop }
-    }
-
-    fn on_word(&mut self, door: &mut Zk, cx: &mut Cx<'_>, word: words::Word) {
-        self.stats.received.add(1);
-        door.lane().received.add(1);
-        if !door.config.words.iter().any(|known| known == word.name() || known == "*") {
-            words::refuse(word, cx.out());
-            door.refuse(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-words");
-            return cx.hang_up("a four-letter word that is not allowed");
-        }
-        if let Some(text) = words::at_once(word, door, cx.serving) {
-            cx.out().extend_from_slice(text.as_bytes());
-            return cx.hang_up("a four-letter word");
-        }
-        self.phase = Phase::Word(word);
-        let code = if word == words::Word::Dump { own::DUMP } else { own::FACTS };
-        let query = Query { session: 0, ids: self.ids.bytes(), code, record: &[] };
-        cx.read(RealmId::Tree, Level::Local, 0, |out| query.write(out));
     }
 
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
@@ -413,7 +398,7 @@ impl Session {
             return;
         }
         if self.phase == Phase::Opening {
-            return self.on_connected(door, cx, reply);
+            return self.on_handshake_reply(door, cx, reply);
         }
         self.shown = door.saw(reply);
         let item = self.answered(door, cx.now);
@@ -442,7 +427,7 @@ impl Session {
             return cx.hang_up("no quorum confirmed a read");
         };
         if self.phase == Phase::Opening {
-            return self.on_connected(door, cx, &[&reply[..12], &self.id.to_be_bytes()].concat());
+            return self.on_handshake_reply(door, cx, reply);
         }
         let zxid = door.saw(reply);
         if let Phase::Word(word) = self.phase {

@@ -19,6 +19,9 @@ use crate::{Effects, Flow, Stamp};
 /// Scanning this many bytes of an ACL counts as one record's work. An `ip` entry has about twenty bytes.
 pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
+/// The key of the secret for session passwords in `table::META`.
+const SECRET: &[u8; 6] = b"secret";
+
 /// Buffers that keep their capacity from command to command.
 #[derive(Default)]
 pub struct Scratch {
@@ -114,6 +117,10 @@ impl Tree {
                 if let &[byte] = command.payload {
                     self.settings = Settings::from_byte(byte);
                 }
+                false
+            }
+            kind::SECRET => {
+                self.set_secret(command.payload, effects);
                 false
             }
             kind::ANNOUNCE => {
@@ -368,27 +375,39 @@ impl Tree {
         Ok(Done::Nothing)
     }
 
+    /// The secret for session passwords. It is empty until a door has proposed one.
+    pub(super) fn secret(&self) -> &[u8] {
+        self.store.tables[table::META].get(SECRET).unwrap_or_default()
+    }
+
+    fn set_secret(&mut self, proposed: &[u8], effects: &mut Effects) {
+        if proposed.len() != 32 {
+            return self.reply(code::MARSHALLING_ERROR, effects);
+        }
+        if self.secret().is_empty() {
+            self.store.tables[table::META].put(SECRET, proposed);
+        }
+        self.reply(code::OK, effects);
+        effects.reply.extend_from_slice(self.secret());
+    }
+
     fn open_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) {
-        let Ok(timeout_ms) = Reader::new(command.payload).i32() else {
+        let Some(session) = Session::requested(command.payload, command.envelope.origin, at.ticks) else {
             return self.reply(code::MARSHALLING_ERROR, effects);
         };
-        let owner = command.envelope.origin;
-        let id = self.sessions.next_id(owner, at.wall_ms);
-        let session = Session { timeout_ms: timeout_ms.max(1) as u32, owner, since: at.ticks };
+        let id = self.sessions.next_id(session.owner, at.wall_ms);
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
         self.reply(code::OK, effects);
         effects.reply.put_i64(id as i64);
-        effects.reply.put_i32(timeout_ms);
+        effects.reply.put_i32(session.timeout_ms as i32);
     }
 
     fn raise_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) {
         let id = command.envelope.session;
-        let timeout = Reader::new(command.payload).i32();
-        let (Ok(timeout_ms), None) = (timeout, self.sessions.find(id)) else {
+        let session = Session::requested(command.payload, command.envelope.origin, at.ticks);
+        let (Some(session), None) = (session, self.sessions.find(id)) else {
             return self.reply(code::SESSION_EXPIRED, effects);
         };
-        let owner = command.envelope.origin;
-        let session = Session { timeout_ms: timeout_ms.max(1) as u32, owner, since: at.ticks };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
         self.reply(code::OK, effects);
     }
@@ -396,16 +415,21 @@ impl Tree {
     /// Moves a session to the command's edge. This changes no znode and takes no zxid.
     fn attach_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> bool {
         let mut reader = Reader::new(command.payload);
-        let (Ok(id), Ok(timeout_ms)) = (reader.i64(), reader.i32()) else {
+        let owner = command.envelope.origin;
+        let (Ok(id), Some(session)) = (reader.i64(), Session::requested(reader.rest(), owner, at.ticks))
+        else {
             self.reply(code::MARSHALLING_ERROR, effects);
             return false;
         };
-        let owner = command.envelope.origin;
-        let session = Session { timeout_ms: timeout_ms.max(1) as u32, owner, since: at.ticks };
         let Some(before) = self.sessions.find(id as u64) else {
             self.reply(code::SESSION_EXPIRED, effects);
             return false;
         };
+        // The door has verified the password, but only the realm knows which kind of password this session needs.
+        if before.has_secret != session.has_secret {
+            self.reply(code::AUTH_FAILED, effects);
+            return false;
+        }
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id as u64, session);
         if before.owner != owner {
             let moved = Event::Moved { session: id as u64, origin: owner.0 };
@@ -413,7 +437,7 @@ impl Tree {
         }
         self.reply(code::OK, effects);
         effects.reply.put_i64(id);
-        effects.reply.put_i32(timeout_ms);
+        effects.reply.put_i32(session.timeout_ms as i32);
         false
     }
 
@@ -448,7 +472,7 @@ impl Tree {
 
     /// Adds an imported session. No edge owns it until its client reconnects.
     pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
-        let session = Session { timeout_ms, owner: Origin::default(), since: Nanos(0) };
+        let session = Session { timeout_ms, owner: Origin::default(), since: Nanos(0), has_secret: false };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
     }
 }

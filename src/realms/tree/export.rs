@@ -33,6 +33,7 @@ impl<W: io::Write> Sealed<'_, W> {
 
 impl Tree {
     /// Writes the snapshot. It includes sessions and their ephemeral znodes, so that clients can resume them on ZooKeeper.
+    /// ZooKeeper rejects the passwords of sessions with `has_secret`, so those expire there.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
         let mut file = Sealed { out, sum: Adler32::default(), piece: Vec::new() };

@@ -4,7 +4,8 @@
 //! unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query` encodes
 //! queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
 //!
-//! Every write takes one zxid, even if it fails. Moving a session, announcing an address and changing settings take none.
+//! Every write takes one zxid, even if it fails. Moving a session, announcing an address, and setting the secret or the
+//! settings take none.
 
 pub mod acl;
 mod ahead;
@@ -85,7 +86,7 @@ impl Settings {
 const REAPS: usize = 500;
 
 /// The kinds of commands that the server generates.
-const OWN_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::RAISE_SESSION;
+const OWN_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
 
 pub struct Tree {
     store: Store,

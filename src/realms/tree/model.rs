@@ -262,21 +262,22 @@ impl Model {
         let mut reader = Reader::new(command.payload);
         match kind {
             kind::ATTACH_SESSION => {
-                let (Ok(id), Ok(ms)) = (reader.i64(), reader.i32()) else { return };
-                if let Some(session) = self.sessions.get_mut(&(id as u64)) {
-                    *session = Session { timeout_ms: ms as u32, owner: origin, since: at.ticks };
+                let old = reader.i64().ok().and_then(|id| self.sessions.get_mut(&(id as u64)));
+                let both = old.zip(Session::requested(reader.rest(), origin, at.ticks));
+                if let Some((old, new)) = both.filter(|(old, new)| old.has_secret == new.has_secret) {
+                    *old = new;
                 }
                 return;
             }
             kind::SETTINGS => return self.settings = Settings::from_byte(command.payload[0]),
-            kind::ANNOUNCE => return,
+            kind::ANNOUNCE | kind::SECRET => return,
             _ => self.zxid += 1,
         }
         match kind {
             kind::OPEN_SESSION => {
-                let ms = reader.i32().unwrap_or_default();
+                let session = Session::requested(command.payload, origin, at.ticks);
                 let id = self.numbers.next_id(origin, at.wall_ms);
-                self.sessions.insert(id, Session { timeout_ms: ms as u32, owner: origin, since: at.ticks });
+                self.sessions.extend(session.map(|session| (id, session)));
             }
             kind::EXPIRE_SESSION => {
                 let id = reader.i64().unwrap_or_default() as u64;

@@ -74,9 +74,9 @@ pub fn op_of(kind: u8) -> i32 {
 
 /// The kinds of commands that only the server generates.
 pub mod kind {
-    /// Payload: timeout in ms, i32. The reply is the new session's id and timeout.
+    /// Payload: timeout in ms, i32, and the flag of `Session::has_secret` if it is set. The reply is the new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
-    /// A session moves to the envelope's origin. Payload: session id, timeout in ms.
+    /// A session moves to the envelope's origin. Payload: session id, then as for `OPEN_SESSION`.
     pub const ATTACH_SESSION: u8 = 201;
     /// Closes the envelope's session at its client's request. No payload.
     pub const CLOSE_SESSION: u8 = 202;
@@ -91,8 +91,11 @@ pub mod kind {
     pub const SETTINGS: u8 = 206;
     /// Announces the client address of the origin's node for `/zookeeper/config`. Payload: the address as text.
     pub const ANNOUNCE: u8 = 207;
-    /// Upgrades the envelope's local session to a replicated one. Payload: timeout in ms, i32.
+    /// Upgrades the envelope's local session to a replicated one. Payload: as for `OPEN_SESSION`.
     pub const RAISE_SESSION: u8 = 208;
+    /// Sets the secret for session passwords, unless there is one. Payload: 32 random bytes. The reply is the secret in force.
+    /// Needs `LIMITS_LEVEL`.
+    pub const SECRET: u8 = 209;
 }
 
 /// Error codes of the protocol.

@@ -36,6 +36,8 @@ pub mod own {
     pub const CONFIG: i32 = 1003;
     /// A `multiRead` that is answered in Keeper's format, in which a failed part keeps its opcode and has no body.
     pub const KEEPER_MULTI_READ: i32 = 1004;
+    /// The secret for session passwords, or nothing.
+    pub const SECRET: i32 = 1005;
 }
 
 /// The fixed cost of a query, in visits.
@@ -193,6 +195,7 @@ impl Tree {
                     out.extend_from_slice(&fact.to_be_bytes());
                 }
             }
+            own::SECRET => out.extend_from_slice(self.secret()),
             own::DUMP => self.dump(out),
             own::CONFIG => {
                 let node = self.store.node(config::PATH).ok_or(code::NO_NODE)?;

@@ -7,7 +7,7 @@ use quorate_state::timers::ById;
 use quorate_state::{Table, Timers};
 
 /// The replicated part of a session. The key is its id (u64, big-endian). The value is `timeout_ms` u32, `owner` u64 and `since`
-/// u64, little-endian.
+/// u64, little-endian. A byte with the value 1 follows if `has_secret` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     pub timeout_ms: u32,
@@ -15,9 +15,11 @@ pub struct Session {
     pub owner: Origin,
     /// The cluster time of the last handshake. The session cannot expire within one timeout of it.
     pub since: Nanos,
+    /// Its password is derived from the cluster's secret. Older and imported sessions have ZooKeeper's password.
+    pub has_secret: bool,
 }
 
-/// The size of an encoded `Session`.
+/// The size of an encoded `Session`, without its flag.
 const RECORD: usize = 20;
 
 /// An in-memory copy of the session table, for fast lookups.
@@ -71,11 +73,11 @@ impl Sessions {
 
     /// Adds or updates a session, and restarts its timer.
     pub fn put(&mut self, table: &mut Table, id: u64, session: Session) {
-        let mut record = [0; RECORD];
+        let mut record = [1; RECORD + 1];
         record[..4].copy_from_slice(&session.timeout_ms.to_le_bytes());
         record[4..12].copy_from_slice(&session.owner.0.to_le_bytes());
-        record[12..].copy_from_slice(&session.since.0.to_le_bytes());
-        table.put(&id.to_be_bytes(), &record);
+        record[12..RECORD].copy_from_slice(&session.since.0.to_le_bytes());
+        table.put(&id.to_be_bytes(), &record[..RECORD + usize::from(session.has_secret)]);
         self.live.insert(id, session);
         self.timers.set(id, session.span(), session.since);
     }
@@ -110,15 +112,23 @@ impl Sessions {
 }
 
 impl Session {
+    /// The session that a handshake asks for. `payload` is that of `OPEN_SESSION`.
+    pub fn requested(payload: &[u8], owner: Origin, since: Nanos) -> Option<Session> {
+        let (timeout_ms, flag) = payload.split_first_chunk()?;
+        let timeout_ms = i32::from_be_bytes(*timeout_ms).max(1) as u32;
+        Some(Session { timeout_ms, owner, since, has_secret: flag == [1] })
+    }
+
     /// Decodes a record, or returns `None` if it is malformed.
     pub fn open(record: &[u8]) -> Option<Session> {
-        let record: &[u8; RECORD] = record.try_into().ok()?;
+        let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD>()? else { return None };
         let u64_at = |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("eight bytes"));
         let (timeout, _) = record.split_first_chunk::<4>()?;
         Some(Session {
             timeout_ms: u32::from_le_bytes(*timeout),
             owner: Origin(u64_at(4)),
             since: Nanos(u64_at(12)),
+            has_secret: !flag.is_empty(),
         })
     }
 

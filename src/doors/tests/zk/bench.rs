@@ -111,6 +111,11 @@ impl Bench {
         conn
     }
 
+    pub fn set_level(&mut self, level: u16) {
+        self.at.level = level;
+        self.pending.standing = Arc::new(Standing { level, ..Standing::default() });
+    }
+
     pub fn set_now(&mut self, now: Nanos) {
         self.connections.now = now;
         self.at.ticks = now;

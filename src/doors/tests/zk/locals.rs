@@ -11,7 +11,7 @@ fn bench(locals: Locals) -> Bench {
     Bench::new(Config { locals, ..Config::default() })
 }
 
-fn ephemeral(path: &str) -> Vec<u8> {
+pub fn ephemeral(path: &str) -> Vec<u8> {
     let mut record = create(path);
     let flags = record.len() - 4;
     record.truncate(flags);

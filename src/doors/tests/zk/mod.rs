@@ -8,5 +8,6 @@ mod locals;
 mod logins;
 mod long;
 mod members;
+mod passwords;
 mod rights;
 mod talks;

@@ -24,6 +24,7 @@ pub struct Client {
     pub conn: ConnId,
     xid: i32,
     pub session: u64,
+    pub password: [u8; 16],
 }
 
 pub fn bench() -> Bench {
@@ -73,8 +74,7 @@ impl Client {
         assert!(!closing);
         assert_eq!(out.len(), 4 + 37);
         let session = u64::from_be_bytes(out[12..20].try_into().unwrap());
-        assert_eq!(out[24..40], wire::password(session));
-        Client { conn, xid: 0, session }
+        Client { conn, xid: 0, session, password: out[24..40].try_into().unwrap() }
     }
 
     /// Sends without waiting; returns the xid.
@@ -313,7 +313,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     assert_eq!((out.len(), closing), (41, false));
     assert!(bench.take(old.conn).1, "the old connection ends");
     bench.end(old.conn);
-    let mut new = Client { conn, xid: 0, session: old.session };
+    let mut new = Client { conn, xid: 0, ..old };
     assert_eq!(new.call(&mut bench, op::SET_DATA, &set("/a")).err, 0);
 
     // Another edge takes the session.

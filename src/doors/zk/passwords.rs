@@ -1,0 +1,49 @@
+//! Session passwords. ZooKeeper derives them from the session id alone, which every ephemeral znode shows. From `LIMITS_LEVEL` on,
+//! the password of a new session also depends on a replicated secret.
+
+use std::collections::BTreeMap;
+
+use quorate_base::ConnId;
+use ring::hmac;
+
+use super::wire;
+
+pub type Password = [u8; 16];
+
+#[derive(Default)]
+pub struct Passwords {
+    /// Random bytes that become the secret if the cluster has none yet.
+    pub proposal: [u8; 32],
+    /// The cluster's secret, once this lane has fetched it. It never changes.
+    secret: Option<hmac::Key>,
+    /// The session id and the password of each handshake that waits for the secret.
+    pub waiting: BTreeMap<ConnId, (u64, Password)>,
+}
+
+impl Passwords {
+    pub fn has_secret(&self) -> bool {
+        self.secret.is_some()
+    }
+
+    pub fn set_secret(&mut self, secret: &[u8]) {
+        self.secret = Some(hmac::Key::new(hmac::HMAC_SHA256, secret));
+    }
+
+    /// The password of a session, derived with the secret or as in ZooKeeper.
+    pub fn of(&self, session: u64, with_secret: bool) -> Password {
+        if !with_secret {
+            return wire::password(session);
+        }
+        let secret = self.secret.as_ref().expect("the handshake has fetched the secret");
+        *hmac::sign(secret, &session.to_be_bytes()).as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+    }
+
+    /// Returns whether the password was derived with the secret, or `None` if it is wrong either way.
+    pub fn verify(&self, session: u64, password: Password) -> Option<bool> {
+        // A comparison of two integers takes the same time wherever they differ.
+        let matches = |with_secret: &bool| {
+            u128::from_ne_bytes(self.of(session, *with_secret)) == u128::from_ne_bytes(password)
+        };
+        [self.has_secret(), false].into_iter().find(matches)
+    }
+}
