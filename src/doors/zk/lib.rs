@@ -24,6 +24,7 @@ mod passwords;
 mod reconfig;
 mod refusals;
 pub mod sasl;
+mod scans;
 mod server;
 mod session;
 mod sort;
@@ -144,6 +145,7 @@ pub struct Zk {
     telling: bool,
     /// Connections with pending long reads. These run one at a time, because a response can take megabytes.
     long: VecDeque<ConnId>,
+    scans: scans::Scans,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
     changing: Vec<(ConnId, Nanos)>,
     /// Where an interrupted `on_changes` resumes. `above` means that only the watchers of that change's parent remain.
@@ -174,6 +176,7 @@ impl Zk {
             told: Vec::new(),
             telling: false,
             long: VecDeque::new(),
+            scans: scans::Scans::default(),
             changing: Vec::new(),
             at: 0,
             above: false,
@@ -322,6 +325,12 @@ impl Door for Zk {
         session.on_outcome(self, cx, token, outcome);
     }
 
+    fn on_own_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
+        if token == scans::SCAN {
+            self.end_scan(outcome, crowd);
+        }
+    }
+
     fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
         session.on_answer(self, cx, token, answer);
     }
@@ -426,7 +435,7 @@ impl Door for Zk {
     }
 
     fn deadline(&self) -> Nanos {
-        match self.watches.has_left() || !self.long.is_empty() {
+        match self.watches.has_left() || !self.long.is_empty() || self.scans.due().is_some() {
             true => Nanos(0),
             false => self.changing.iter().map(|(_, until)| *until).min().unwrap_or(Nanos::MAX),
         }
@@ -441,6 +450,7 @@ impl Door for Zk {
         }
         self.count_watches();
         self.look_again(crowd, |until| until <= now);
+        self.begin_next_scan(crowd);
         if let Some(conn) = self.long.pop_front() {
             let mut again = false;
             crowd.visit(conn, |session, cx| again = session.go_on(self, cx));

@@ -24,7 +24,7 @@ use super::locals::{RISEN, Scope};
 use super::long::Longs;
 use super::reconfig::Reconfig;
 use super::sort::{Class, Sort, check, class_of, is_list, is_table, watched_path};
-use super::{Zk, keeper, tables, wire, words};
+use super::{Zk, keeper, scans, tables, wire, words};
 
 /// How long a connection may take until its session is open.
 const HANDSHAKE: Nanos = Nanos(10_000_000_000);
@@ -53,6 +53,8 @@ struct Item {
     code: i32,
     since: Nanos,
     step: Step,
+    /// The request is a write that scans a subtree.
+    is_scan: bool,
 }
 
 #[derive(Debug)]
@@ -245,7 +247,8 @@ impl Session {
             return self.on_ping(door, cx, head.xid);
         }
         door.lane().outstanding.add(1);
-        let item = Item { xid: head.xid, code: head.code, since: cx.now, step: Step::Hang };
+        let mut item =
+            Item { xid: head.xid, code: head.code, since: cx.now, step: Step::Hang, is_scan: false };
         let ready = |err, last| Step::Ready { err, body: Vec::new(), last };
         let has_keeper = cx.standing().level >= tree::keeper::LEVEL;
         let flags = keeper::flags(head.code, record).filter(|_| has_keeper && door.config.keeper);
@@ -266,12 +269,13 @@ impl Session {
                 door.board.locals.close(self.id);
                 ready(code::OK, true)
             }
-            Ok(Sort::Asked) => {
+            Ok(sort @ (Sort::Asked | Sort::Scan)) => {
+                item.is_scan = matches!(sort, Sort::Scan);
                 if self.scope == Scope::Local {
                     self.rise_for(door, cx, head.code, record);
                 }
-                if self.issued == self.queue.len() && self.may_ask(head.code) {
-                    let step = self.ask(cx, head.code, record);
+                if self.issued == self.queue.len() && self.may_ask(head.code) && !item.is_scan {
+                    let step = self.ask(cx, head.code, record, false);
                     self.queue.push_back(Item { step, ..item });
                     self.issued += 1;
                     return;
@@ -333,7 +337,7 @@ impl Session {
         if code == op::RECONFIG && self.reconfigures { Class::Members } else { class_of(code) }
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, code: i32, record: &[u8]) -> Step {
+    fn ask(&mut self, cx: &mut Cx<'_>, code: i32, record: &[u8], is_scan: bool) -> Step {
         let class = self.class_of(code);
         if self.asked == 0 {
             let is_wrong = class == Class::Quorum && planted::is(Bug::LocalSync);
@@ -352,11 +356,14 @@ impl Session {
             if code == op::CLOSE_SESSION {
                 self.phase = Phase::Leaving;
             }
-            let ids = self.ids.bytes();
-            self.written = cx.write(&write, 0, |out| {
-                out.extend_from_slice(ids);
+            let payload = |out: &mut Vec<u8>| {
+                out.extend_from_slice(self.ids.bytes());
                 out.extend_from_slice(record);
-            });
+            };
+            self.written = match is_scan {
+                true => cx.write_for_door::<Session>(&write, scans::SCAN, payload),
+                false => cx.write(&write, 0, payload),
+            };
             return Step::Asked(None);
         }
         if matches!(code, op::SET_WATCHES | op::SET_WATCHES2) {
@@ -501,14 +508,14 @@ impl Session {
                 self.issued = self.issued.saturating_sub(1);
                 self.finish(door, cx, item);
             }
-            if !self.ask_next(cx) {
+            if !self.ask_next(door, cx) {
                 return;
             }
         }
     }
 
     /// Issues the next request. Returns false if none can be issued now.
-    fn ask_next(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn ask_next(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(code) = self.queue.get(self.issued).map(|next| next.code) else { return false };
         let may = !is_table(code) && self.may_ask(code);
         let next = &mut self.queue[self.issued];
@@ -522,10 +529,11 @@ impl Session {
                 true
             }
             Step::Held(_) if !may => false,
+            Step::Held(_) if next.is_scan && !door.scans.try_begin(cx.conn) => false,
             Step::Held(record) => {
-                let record = std::mem::take(record);
+                let (record, is_scan) = (std::mem::take(record), next.is_scan);
                 self.held_bytes -= record.len();
-                let step = self.ask(cx, code, &record);
+                let step = self.ask(cx, code, &record, is_scan);
                 self.queue[self.issued].step = step;
                 self.issued += 1;
                 true

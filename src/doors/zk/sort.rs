@@ -2,7 +2,7 @@
 
 use quorate_realms::tree::acl::{self, Ids};
 use quorate_realms::tree::jute::{Malformed, Reader};
-use quorate_realms::tree::keeper::Listing;
+use quorate_realms::tree::keeper::{Listing, scans_subtree};
 use quorate_realms::tree::ops::{Change, Part, Parts, Watched, op};
 
 /// A request's class determines which other requests can be issued along with it.
@@ -38,6 +38,8 @@ pub fn watched_path(record: &[u8]) -> Option<Box<[u8]>> {
 pub enum Sort {
     /// A write or read of the realm.
     Asked,
+    /// A write that scans a subtree.
+    Scan,
     /// An operation on the watch tables. It runs after all earlier requests and before all later ones.
     Table,
     Ping,
@@ -121,11 +123,11 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
         | op::DELETE
         | op::SET_DATA
         | op::SET_ACL
-        | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => {
-            if Change::read(code, &mut reader)?.is_some_and(|change| has_long_list(&change, ids)) {
-                return Ok(Sort::LongList);
-            }
-        }
+        | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => match Change::read(code, &mut reader)? {
+            Some(change) if has_long_list(&change, ids) => return Ok(Sort::LongList),
+            Some(change) if scans_subtree(&change) => return Ok(Sort::Scan),
+            _ => {}
+        },
         op::RECONFIG => {
             for _ in 0..3 {
                 reader.bytes()?;
@@ -133,10 +135,13 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
             reader.i64()?;
         }
         op::MULTI => {
-            let (mut only_reads, mut is_long) = (false, false);
+            let (mut only_reads, mut is_long, mut scans) = (false, false, false);
             for part in Parts::new(record) {
                 match part? {
-                    Part::Change(change) => is_long |= has_long_list(&change, ids),
+                    Part::Change(change) => {
+                        is_long |= has_long_list(&change, ids);
+                        scans |= scans_subtree(&change);
+                    }
                     _ => only_reads = true,
                 }
             }
@@ -145,6 +150,9 @@ pub fn check(code: i32, record: &[u8], ids: Ids<'_>) -> Result<Sort, Malformed> 
             }
             if is_long {
                 return Ok(Sort::LongList);
+            }
+            if scans {
+                return Ok(Sort::Scan);
             }
         }
         op::MULTI_READ => {

@@ -13,7 +13,7 @@ use super::ops::{Change, SetAcl, SetData, Versioned, code, kind, op, op_of};
 use super::run::{Run, Task};
 use super::session::Session;
 use super::store::{OPEN_ACL, table};
-use super::{Settings, Tree, paths, quota};
+use super::{Settings, Tree, paths, quota, work};
 use crate::{Effects, Flow, Stamp};
 
 /// Scanning this many bytes of an ACL counts as one record's work. An `ip` entry has about twenty bytes.
@@ -276,6 +276,7 @@ impl Tree {
         }
         let list = self.store.acl_list(list);
         self.store.spend(list.len() / ACL_BYTES_PER_VISIT);
+        self.store.work.add(work::of_parsing(list));
         match acl::allows(list, perms, ids) {
             true => Ok(()),
             false => Err(code::NO_AUTH),

@@ -31,6 +31,7 @@ pub mod session;
 mod store;
 #[cfg(test)]
 mod tests;
+mod work;
 
 use std::ops::Bound;
 

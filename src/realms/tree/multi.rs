@@ -8,9 +8,10 @@ use super::apply::Request;
 use super::jute::Write;
 use super::keeper::Pruning;
 use super::ops::{Change, Part, Parts, code, op};
-use super::quota;
 use super::run::Task;
+use super::{quota, work};
 use crate::Effects;
+use crate::machine::LIMITS_LEVEL;
 
 /// The progress of a multi.
 pub struct Multi {
@@ -24,6 +25,8 @@ pub struct Multi {
     events: usize,
     /// The progress of the current part, if it deletes a subtree.
     pruning: Pruning,
+    /// The work of the earlier turns.
+    work: u64,
 }
 
 impl Tree {
@@ -43,6 +46,7 @@ impl Tree {
             results,
             events,
             pruning: Pruning::default(),
+            work: 0,
         });
     }
 
@@ -55,15 +59,29 @@ impl Tree {
         effects: &mut Effects,
     ) -> bool {
         let mut parts = Parts::new(&record[multi.done..]);
+        // Reads between two turns also move the meter, and must not count.
+        let start = self.store.work.read().wrapping_sub(multi.work);
+        let is_limited = request.level >= LIMITS_LEVEL;
         while multi.failed.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous one.
             if self.store.is_tired() || !quota::count_on(&mut self.store) {
+                multi.work = self.store.work.since(start);
                 return false;
             }
             let Some(part) = parts.next() else { break };
             let Ok(Part::Change(change)) = part else { unreachable!("checked when it began") };
-            let Some(outcome) = self.change(request, &change, &mut multi.pruning, &mut effects.changes)
-            else {
+            if matches!(change, Change::DeleteTree(..)) {
+                // The last part is never rolled back.
+                multi.pruning.is_limited = is_limited && Parts::new(parts.rest()).next().is_some();
+            }
+            let is_too_much =
+                is_limited && !multi.pruning.has_begun && self.store.work.since(start) > work::MULTI_MAX;
+            let outcome = match is_too_much {
+                true => Some(Err(code::BAD_ARGUMENTS)),
+                false => self.change(request, &change, &mut multi.pruning, &mut effects.changes),
+            };
+            let Some(outcome) = outcome else {
+                multi.work = self.store.work.since(start);
                 return false;
             };
             match outcome {

@@ -1,9 +1,10 @@
 //! Quotas: limits and usage live in ordinary nodes under `/zookeeper/quota`, as clients write and read them.
 
+use super::node::Node;
 use super::ops::code;
-use super::paths;
-use super::store::Store;
-use crate::Resume;
+use super::store::{Store, WRITES};
+use super::{paths, work};
+use crate::{BYTES_PER_VISIT, Resume};
 
 pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS: &[u8] = b"zookeeper_limits";
@@ -83,10 +84,17 @@ fn nearest<'a>(store: &Store, path: &'a [u8]) -> Option<&'a [u8]> {
     None
 }
 
+fn parse(store: &Store, node: Node<'_>) -> Track {
+    let text = node.data().unwrap_or_default();
+    store.spend(text.len() / BYTES_PER_VISIT);
+    store.work.add(work::of_parsing(text));
+    Track::parse(text)
+}
+
 /// Checks that the hard limits allow adding `bytes` bytes and `count` znodes at `path`.
 pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i32> {
     let Some(prefix) = nearest(store, path) else { return Ok(()) };
-    let track = |name| store.node(&beside(prefix, name)).map(|n| Track::parse(n.data().unwrap_or_default()));
+    let track = |name| store.node(&beside(prefix, name)).map(|n| parse(store, n));
     let (Some(limits), Some(stats)) = (track(LIMITS), track(STATS)) else { return Ok(()) };
     let exceeds = |more: i64, used: i64, limit: i64| more != 0 && limit > -1 && used + more > limit;
     if exceeds(count, stats.count, limits.count_hard) || exceeds(bytes, stats.bytes, limits.bytes_hard) {
@@ -115,6 +123,8 @@ pub fn count_on(store: &mut Store) -> bool {
     }
     let own = store.node(governed).map(|node| node.data().map_or(0, <[u8]>::len) as u64);
     let Resume { count, bytes, .. } = counting.place;
+    store.work.add(count * work::COUNT);
+    store.spend((COUNTS - visits) * WRITES / COUNTS);
     let (count, bytes) = own.map_or((0, 0), |own| (count + 1, bytes + own));
     let track = Track { count: count as i64, bytes: bytes as i64, count_hard: -1, bytes_hard: -1 };
     write(store, &counting.stats, &track);
@@ -136,7 +146,7 @@ fn charge(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     let Some(prefix) = nearest(store, path) else { return };
     let stats = beside(prefix, STATS);
     let Some(node) = store.node(&stats) else { return };
-    let mut track = Track::parse(node.data().unwrap_or_default());
+    let mut track = parse(store, node);
     track.count += count;
     track.bytes += bytes;
     write(store, &stats, &track);

@@ -94,6 +94,7 @@ impl Tree {
         }
         let withheld = mark.visits - self.store.tables[table::NODES].visits(mark.visits);
         mark.visits -= withheld;
+        let reading = self.store.work.read();
         let mut result = self.try_answer(query, mark, start, out);
         if !matches!(result, Ok(Flow::Again)) {
             mark.visits += withheld;
@@ -101,7 +102,7 @@ impl Tree {
         if out.len() - start > ANSWER_MAX {
             result = Err(code::SYSTEM_ERROR.into());
         }
-        mark.spend(READ_VISITS, out.len() - before);
+        mark.spend(READ_VISITS + self.store.work.visits_since(reading), out.len() - before);
         let refusal = match result {
             Ok(flow) => return flow,
             Err(Refusal::Code(code)) => code,
@@ -268,7 +269,7 @@ impl Tree {
         }
         let mut parts = Parts::new(&record[place.part..]);
         loop {
-            let before = out.len();
+            let (before, reading) = (out.len(), self.store.work.read());
             if *visits == 0 || before - place.start > ANSWER_MAX {
                 return Ok(before - place.start > ANSWER_MAX);
             }
@@ -306,7 +307,8 @@ impl Tree {
             }
             (place.part, place.pass) = (record.len() - parts.rest().len(), 0);
             place.key.clear();
-            *visits = visits.saturating_sub(1 + out.len().saturating_sub(before) / BYTES_PER_VISIT);
+            let copied = out.len().saturating_sub(before) / BYTES_PER_VISIT;
+            *visits = visits.saturating_sub(1 + copied + self.store.work.visits_since(reading));
         }
         end(out);
         if let Some(part) = place.refused {

@@ -11,7 +11,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_state::{Key, Table};
 
 use super::node::{Head, Kind, Node};
-use super::{acl, paths, quota};
+use super::{acl, paths, quota, work};
 use crate::{BYTES_PER_VISIT, Resume};
 
 /// Built-in ACL numbers, which need no table entry. Nearly every znode has the first.
@@ -57,10 +57,11 @@ pub struct Store {
     record: Vec<u8>,
     /// The turn's remaining budget, in records written. Atomic only because pictures are shared between threads.
     left: AtomicUsize,
+    pub work: work::Meter,
 }
 
 /// The budget of one turn, in records written: about half a millisecond. Other work is charged in proportion.
-const WRITES: usize = 400;
+pub const WRITES: usize = 400;
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
     quorate_state::TableKey::new(key).expect("a path is checked before its znode is created")
@@ -169,6 +170,7 @@ impl Store {
         }
         let value = self.tables[ACLS].get(&number.to_be_bytes()).expect("a node's list is in the table");
         self.spend(1 + value.len() / BYTES_PER_VISIT);
+        self.work.add(value.len() as u64);
         let mut value = value.to_vec();
         let users = u64::from_le_bytes(value[..8].try_into().unwrap());
         let users = if up { users + 1 } else { users - 1 };
@@ -219,7 +221,9 @@ impl Store {
         if let Some(undo) = &mut self.undo
             && !undo.contains_key(key)
         {
-            undo.insert(key.to_vec(), self.tables[NODES].get(key).map(<[u8]>::to_vec));
+            let old = self.tables[NODES].get(key);
+            self.work.add(old.map_or(0, <[u8]>::len) as u64);
+            undo.insert(key.to_vec(), old.map(<[u8]>::to_vec));
         }
     }
 
@@ -270,6 +274,7 @@ impl Store {
         with_key(path, |key| {
             self.remember(key);
             let old = self.tables[NODES].get(key).expect("the node is there");
+            self.work.add(old.len() as u64);
             head.write(Node::new(old).data(), &mut self.record);
             self.tables[NODES].put(table_key(key), &self.record);
         });

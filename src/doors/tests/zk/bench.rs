@@ -192,6 +192,9 @@ impl Bench {
         for (sequence, effects) in outcomes.drain(..) {
             let (conn, token, _) = room.pending.settle(sequence);
             let (door, at) = (&mut self.door, self.at.index);
+            if conn.slot == quorate_doors::NOBODY {
+                door.on_own_outcome(token, Outcome::Done { at, reply: &effects.reply }, &mut room);
+            }
             room.with(conn, |session, cx| {
                 door.on_outcome(session, cx, token, Outcome::Done { at, reply: &effects.reply });
             });

@@ -2,6 +2,7 @@
 
 mod lists;
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 pub use lists::Listing;
@@ -9,9 +10,10 @@ pub use lists::Listing;
 use super::acl::perm;
 use super::apply::{Done, Outcome, Request};
 use super::jute::Stat;
-use super::ops::{Parts, Versioned, code, op};
+use super::node::Node;
+use super::ops::{Change, Parts, Versioned, code, op};
 use super::store::table::NODES;
-use super::{Tree, paths};
+use super::{Tree, paths, quota, work};
 use crate::Resume;
 
 /// The feature level that adds Keeper's writes.
@@ -27,6 +29,14 @@ pub fn is_op(code: i32) -> bool {
 /// Whether a request is one of Keeper's, or a multi that contains one.
 pub fn is_in(code: i32, record: &[u8]) -> bool {
     is_op(code) || code == op::MULTI && Parts::new(record).flatten().any(|part| is_op(part.code()))
+}
+
+/// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new quota.
+pub fn scans_subtree(change: &Change<'_>) -> bool {
+    match change {
+        Change::Create(create) => create.path.and_then(|path| quota::governed(path, quota::STATS)).is_some(),
+        _ => matches!(change, Change::DeleteTree(..)),
+    }
 }
 
 /// Turns the outcome of a check into that of `checkNotExists`.
@@ -60,7 +70,13 @@ pub(super) fn expect_stat(found: &Stat, wanted: &Stat) -> Result<(), i32> {
 /// The progress of a subtree's deletion.
 #[derive(Default)]
 pub struct Pruning {
+    /// A later part of a multi may roll the deletion back, so it must not exceed `work::MULTI_MAX`.
+    pub(super) is_limited: bool,
+    pub(super) has_begun: bool,
+    /// `bytes` is the work that the deletion of the scanned znodes would take.
     scan: Resume,
+    /// The numbers of the ACLs that have been checked.
+    checked: BTreeSet<u32>,
     /// The whole subtree may be deleted, so the operation can no longer fail.
     is_approved: bool,
 }
@@ -85,16 +101,20 @@ impl Tree {
         if !paths::is_valid(path) || paths::is_special(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        if !pruning.is_approved {
+        if !std::mem::replace(&mut pruning.has_begun, true) {
             let Ok(parent) = self.head(paths::split(path).0) else { return Ok(Some(Done::Nothing)) };
             self.allow(parent.acl, perm::DELETE, request.ids)?;
-            let Ok(top) = self.head(path) else { return Ok(Some(Done::Nothing)) };
-            self.allow(top.acl, perm::DELETE, request.ids)?;
-            if !self.approve(request, path, limit, &mut pruning.scan)? {
+            let Some(top) = self.store.node(path) else { return Ok(Some(Done::Nothing)) };
+            self.allow(top.acl(), perm::DELETE, request.ids)?;
+            pruning.scan.bytes = self.work_of_removal(path.len(), top);
+        }
+        if !pruning.is_approved {
+            if !self.approve(request, path, limit, pruning)? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
             pruning.is_approved = true;
+            self.store.work.add(pruning.scan.count * work::REMOVAL);
         }
         while !self.store.is_tired() {
             let last = self.last_descendant(path);
@@ -115,14 +135,18 @@ impl Tree {
         request: &Request<'_>,
         path: &[u8],
         limit: u32,
-        scan: &mut Resume,
+        pruning: &mut Pruning,
     ) -> Result<bool, i32> {
+        let Pruning { scan, checked, is_limited, .. } = pruning;
         let mut visits = self.store.tables[NODES].visits(SCANS);
         let mut verdict = if limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
         for start in paths::descendants_starts(path).iter().skip(scan.pass) {
-            let is_through = self.store.visit(start, scan, &mut visits, |scan, _, node| {
+            let is_through = self.store.visit(start, scan, &mut visits, |scan, key, node| {
                 scan.count += 1;
-                verdict = verdict.and_then(|()| match scan.count < u64::from(limit) {
+                scan.bytes += self.work_of_removal(key.len(), node);
+                let fits = scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
+                verdict = verdict.and_then(|()| match fits {
+                    true if !checked.insert(node.acl()) => Ok(()),
                     true => self.allow(node.acl(), perm::DELETE, request.ids),
                     false => Err(code::NOT_EMPTY),
                 });
@@ -136,6 +160,12 @@ impl Tree {
             scan.pass += 1;
         }
         Ok(true)
+    }
+
+    /// The deletion of each child rewrites the znode's data.
+    fn work_of_removal(&self, path_bytes: usize, node: Node<'_>) -> u64 {
+        let data = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
+        work::REMOVAL + data + (path_bytes + self.store.acl_list(node.acl()).len()) as u64
     }
 
     /// The descendant with the highest key. It has no children.
