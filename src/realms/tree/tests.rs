@@ -1,6 +1,7 @@
 //! Tests of the tree's semantics, using encoded client requests.
 
 mod random;
+mod work;
 mod world;
 
 use quorate_base::Nanos;

@@ -154,3 +154,27 @@ fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
     assert_eq!(paths, ["/later", "/t/b", "/t/a"]);
     assert_eq!(plain.hear(&mut bench), []);
 }
+
+#[test]
+fn a_write_waits_for_only_one_of_many_recursive_removals() {
+    let (mut bench, mut writer) = stage();
+    let mut others = [(); 3].map(|()| Client::new(&mut bench));
+    let before = bench.tree.zxid() as i64;
+    let undone = multi(&[(op::REMOVE_RECURSIVE, number("/t", 100)), (op::CHECK, number("/none", -1))]);
+    for other in &mut others {
+        other.send(&mut bench, op::MULTI, &undone);
+        other.send(&mut bench, op::REMOVE_RECURSIVE, &number("/t", 2));
+        other.send(&mut bench, op::CREATE, &create("/zookeeper/quota/t/zookeeper_stats"));
+        other.send(&mut bench, op::EXISTS, &read("/t", false));
+    }
+    bench.end(others[0].conn);
+    assert_eq!(writer.call(&mut bench, op::CREATE, &create("/w")).zxid, before + 2);
+    for _ in 0..10 {
+        bench.go_on();
+        bench.settle();
+    }
+    for other in &others[1..] {
+        let errors: Vec<i32> = other.hear(&mut bench).iter().map(|frame| frame.err).collect();
+        assert_eq!(errors, [code::OK, code::NOT_EMPTY, code::NO_NODE, code::OK]);
+    }
+}
