@@ -105,6 +105,8 @@ pub struct Resume {
     pub refused: Option<usize>,
     /// For a part that scans its records several times: the number of finished scans.
     pub pass: usize,
+    /// The number of records that all parts have scanned. An expensive record counts as several.
+    pub scanned: u64,
 }
 
 impl Mark {

@@ -11,7 +11,7 @@ use super::read::own;
 use super::store::{PATH_MAX, table, with_key};
 use super::{Tree, paths};
 
-/// The most znodes that are named for a listing, or for the end of a session.
+/// The most znodes that are named for a listing, for a multi, or for the end of a session.
 const NODES_AHEAD: usize = 1000;
 
 impl Tree {
@@ -42,7 +42,10 @@ impl Tree {
             kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
             kind::REAP => return change(payload),
             kind if i32::from(kind) == op::MULTI => {
-                return Parts::new(record).filter_map(|part| part.ok()?.path()).for_each(change);
+                return Parts::new(record)
+                    .take(NODES_AHEAD)
+                    .filter_map(|part| part.ok()?.path())
+                    .for_each(change);
             }
             _ => return first_path(record).into_iter().for_each(change),
         };
@@ -54,6 +57,7 @@ impl Tree {
         let (code, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
         if matches!(code, Ok(op::MULTI_READ | own::KEEPER_MULTI_READ)) {
             return Parts::new(record)
+                .take(NODES_AHEAD)
                 .filter_map(|part| part.ok()?.path())
                 .for_each(|path| self.want_node(path, wants));
         }

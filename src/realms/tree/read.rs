@@ -46,6 +46,9 @@ const READ_VISITS: usize = 2;
 /// The maximum size of an answer. It exceeds the limits of clients and of a connection's output buffer.
 const ANSWER_MAX: usize = 32 << 20;
 
+/// The number of znodes that a `multiRead` may scan in any tree. It may also list a larger tree once, which takes three scans.
+const SCANNED_MAX: u64 = 500_000;
+
 /// A query, before it is encoded.
 pub struct Query<'a> {
     pub session: u64,
@@ -102,7 +105,7 @@ impl Tree {
         if out.len() - start > ANSWER_MAX {
             result = Err(code::SYSTEM_ERROR.into());
         }
-        mark.spend(READ_VISITS + self.store.work.visits_since(reading), out.len() - before);
+        mark.spend(READ_VISITS + self.store.work.visits_since(reading), out.len().saturating_sub(before));
         let refusal = match result {
             Ok(flow) => return flow,
             Err(Refusal::Code(code)) => code,
@@ -276,6 +279,9 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if place.key.is_empty() {
+                if place.scanned > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
+                    return Err(code::SYSTEM_ERROR.into());
+                }
                 place.part_start = before - place.start;
                 header(part.code(), code::OK, out);
             }

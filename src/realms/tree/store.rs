@@ -438,6 +438,7 @@ impl Store {
             }
             if key.len() > start.len().max(1) {
                 let cost = each(place, key, Node::new(record));
+                place.scanned += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
                 if *visits == 0 {
                     key.copy_to(&mut place.key);
