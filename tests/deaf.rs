@@ -61,7 +61,7 @@ fn zookeeper_watchers_that_never_read_cost_little() {
 fn run(way: &Way) {
     let (count, seconds) = (setting("QUORATE_DEAF", 500), setting("QUORATE_SECONDS", 15));
     let rate = setting("QUORATE_RATE", 2000);
-    let mut cluster = Cluster::start(&format!("deaf-{}", way.name));
+    let mut cluster = Cluster::start_with(&format!("deaf-{}", way.name), &["--memory", "512M"]);
     let leader = cluster.node(cluster.leader());
     let quiet = latencies(&leader, Duration::from_secs(3));
     let epochs = epochs(&cluster);

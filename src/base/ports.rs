@@ -134,6 +134,10 @@ pub trait Net {
     fn pause(&mut self, conn: ConnId, paused: bool);
     /// Closes after everything has been sent. No `Ended` follows.
     fn close(&mut self, conn: ConnId);
+    /// Like `close`, but gives up a send in flight, so that its buffer is freed at once.
+    fn abort(&mut self, conn: ConnId) {
+        self.close(conn);
+    }
     /// Connects; the answer is `Dialled` or `DialFailed`.
     fn dial(&mut self, token: u64, to: SocketAddr);
     /// Sends all of them at once, from the address of this listener. Datagrams for which the network has no room are lost.

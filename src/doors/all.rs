@@ -10,7 +10,7 @@ use quorate_observe::Text;
 use quorate_state::RealmId;
 
 use super::browse::Browser;
-use super::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken};
+use super::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken, Usage};
 use super::{Counted, Host, NodeKeys, Numbered, Page, Places, Seen, Server, Worker};
 
 macro_rules! doors {

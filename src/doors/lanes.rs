@@ -90,6 +90,12 @@ macro_rules! lanes {
                 }
             }
 
+            pub fn usage(&mut self, session: &mut AnySession, conn: ConnId) -> Usage {
+                match session {
+                    $(AnySession::$Door(session) => its(&mut self.$name).usage(session, conn),)*
+                }
+            }
+
             pub fn on_alarm(&mut self, session: &mut AnySession, cx: &mut Cx<'_>) {
                 match session {
                     $(AnySession::$Door(session) => its(&mut self.$name).on_alarm(session, cx),)*

@@ -13,7 +13,7 @@ use quorate_state::RealmId;
 
 use super::{
     Answer, Crowd, Cx, Door, Host, Level, ListenerSpec, NodeKeys, Numbered, Outcome, Places, Stop, Taken,
-    Tls, Write,
+    Tls, Usage, Write,
 };
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
@@ -128,6 +128,10 @@ impl Door for Memcached {
     fn on_alarm(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
 
     fn on_serving(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
+
+    fn usage(&self, _: &mut Session, _: ConnId) -> Usage {
+        Usage::default()
+    }
 
     fn on_ended(&mut self, _: &mut Session, _: ConnId) {}
 

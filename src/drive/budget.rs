@@ -49,6 +49,7 @@ pub fn apply(budget: u64, tuning: &mut Tuning) {
     let limits = &mut tuning.checkpoints;
     (limits.memory, limits.used, limits.changed_max) = (heap, heap::allocated, heap / 24);
     tuning.kv_compacts = tuning.kv_compacts.map(|most| most.min(budget / 8));
+    tuning.client_bytes = usize::try_from(budget / 4).unwrap_or(usize::MAX);
     let buffer = usize::try_from(budget / 64).unwrap_or(usize::MAX);
     tuning.cache_bytes = tuning.cache_bytes.min(buffer);
     tuning.order.feed_bytes = tuning.order.feed_bytes.min(buffer);

@@ -510,6 +510,13 @@ impl Net for Executor {
         }
     }
 
+    fn abort(&mut self, conn: ConnId) {
+        if let Some(talk) = self.find(conn) {
+            talk.shutdown(libc::SHUT_RDWR);
+        }
+        self.close(conn);
+    }
+
     fn close(&mut self, conn: ConnId) {
         let Some(talk) = self.find(conn) else { return };
         talk.phase.set(Phase::Closing);

@@ -411,6 +411,15 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         self.ports.pause(conn, paused);
     }
 
+    fn abort(&mut self, conn: ConnId) {
+        if let Some(tls) = self.tls.as_deref_mut()
+            && find(&mut tls.links, conn).is_some()
+        {
+            tls.links[conn.slot as usize] = None;
+        }
+        self.ports.abort(conn);
+    }
+
     fn close(&mut self, conn: ConnId) {
         let Some(tls) = self.tls.as_deref_mut() else { return self.ports.close(conn) };
         let Some(link) = find(&mut tls.links, conn) else { return self.ports.close(conn) };

@@ -16,6 +16,7 @@ use quorate_journal::parcel::Base;
 use quorate_journal::snapshot::{self, Checked, Trailer};
 use quorate_journal::{self as journal, Expect, OpenError, Opened, Params, superblock};
 use quorate_observe::LoopCounters;
+use quorate_pipeline::account::Account;
 use quorate_pipeline::edge::{Edge, Limits};
 use quorate_pipeline::lane::{Bell, silent};
 use quorate_pipeline::layout::{Endpoint, Stage};
@@ -127,19 +128,21 @@ pub fn serve_with(
     let local = config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let doors =
         Servers::open(&config.doors, &Vec::from_iter(config.listen.iter().copied().chain(local)), &host)?;
-    let mut pages = vec![sources::of_process()];
+    let account = Arc::new(Account::new(tuning.client_bytes, edge_count));
+    let mut pages = vec![sources::of_process(), sources::of_account(account.clone())];
     let (mut edge_counters, mut waited, mut rosters) = (Vec::new(), Vec::new(), Vec::new());
     let mut edges = Vec::new();
     for (lane, lanes) in ends.into_iter().enumerate() {
         let origin = Origin::new(me, lane as u8, boot);
-        let limits = Limits::shared_by(edge_count);
-        let edge = Edge::new(origin, Default::default(), limits, doors.lane(origin), lanes);
+        let mut edge = Edge::new(origin, account.bounds(), Limits::default(), doors.lane(origin), lanes);
+        edge.charge_to(account.clone());
         pages.push(sources::of_edge(lane, &edge));
         edge_counters.push(edge.counters());
         rosters.push(edge.roster());
         waited.extend(edge.latencies());
         edges.push(edge);
     }
+    core.apply.skip_reads(edges.iter().map(Edge::abandoned).collect());
     let trackers = sources::trackers(waited, &core.order);
     doors.count(&Arc::new(sources::of_house(&core.order, &core.peers, edge_counters)));
     let doors = Arc::new(doors);

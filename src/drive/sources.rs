@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_doors::{Counted, Totals};
 use quorate_observe::{Counter, Kind, LoopCounters, Published, Text};
+use quorate_pipeline::account::Account;
 use quorate_pipeline::edge::{Counters, Edge, Waited};
 use quorate_pipeline::lane::Depth;
 use quorate_pipeline::order::Order;
@@ -27,6 +28,21 @@ pub fn of_edge(lane: usize, edge: &Edge) -> Source {
         for Waited { door, op, latency } in latencies.iter().filter(|waited| waited.latency.count() > 0) {
             text.latency("request", help, &[("op", op), ("door", door), ("lane", &lane)], latency);
         }
+    })
+}
+
+pub fn of_account(account: Arc<Account>) -> Source {
+    Box::new(move |text: &mut Text| {
+        let help = "Memory that clients make this node hold.";
+        for (holder, bytes) in account.holders() {
+            text.gauge("client_memory_bytes", help, &[("holder", holder)], bytes);
+        }
+        text.gauge(
+            "client_memory_limit_bytes",
+            "The part of --memory that clients may use.",
+            &[],
+            account.limit(),
+        );
     })
 }
 

@@ -446,7 +446,7 @@ impl Apply {
                 return Ok(false);
             }
             let extra = self.effects.changes.len() / CHANGES_PER_COMMAND + self.effects.work / work::COMMAND;
-            *budget = budget.saturating_sub(extra);
+            *budget = budget.saturating_sub(extra + self.effects.reply.len() / work::COMMAND);
             if self.at.again {
                 *budget = 0; // Reads have waited for this command.
             }
@@ -515,7 +515,7 @@ impl Apply {
             tx.send(EdgeOut::Outcomes(parcel));
             // The next turn is likely to be about as large.
             outcomes.items.reserve(room.0);
-            outcomes.replies.reserve(room.1);
+            outcomes.replies.reserve(room.1.min(reads::PARCEL_BYTES));
         }
     }
 

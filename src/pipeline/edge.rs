@@ -2,7 +2,7 @@
 //!
 //! It owns the connections, the requests that are not answered yet, and all output that waits to be sent. It knows no protocol
 //! (the doors do) and no order of commands beyond its own lane's. Its memory is bounded: permits limit the requests in flight; if
-//! a client does not read its output, the edge first stops reading from it, then closes the connection.
+//! a client does not read its output, the edge stops reading from it; if the node's account is full, it closes connections.
 
 mod connections;
 mod counters;
@@ -24,6 +24,7 @@ use quorate_observe::{Latency, Published};
 use quorate_state::RealmId;
 pub use roster::{Cost, Errand, Listed, Roster, Row};
 
+use crate::account::{Abandoned, Account};
 use crate::lane::{self, Rx, Tx};
 use crate::parcel::{Answers, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
 
@@ -125,6 +126,16 @@ impl Edge {
             passing: None,
             latencies: (0..=NAMES.len()).map(|_| Default::default()).collect(),
         }
+    }
+
+    /// Charges this lane's clients to the account of the whole node. Until then the lane has an account of its own.
+    pub fn charge_to(&mut self, account: Arc<Account>) {
+        (self.connections.memory.account, self.connections.memory.lane) = (account, self.lane.into());
+    }
+
+    /// For `Apply::skip_reads`.
+    pub fn abandoned(&self) -> Arc<Abandoned> {
+        self.connections.memory.abandoned.clone()
     }
 
     /// For the metrics page; any thread may read them.
@@ -236,6 +247,8 @@ impl Edge {
             all.clear();
         }
         self.connections.gauge();
+        let Connections { memory, pending, .. } = &self.connections;
+        memory.account.publish(memory.lane, memory.usage, pending.bytes(), self.lanes.from_apply.bytes());
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
@@ -410,6 +423,7 @@ impl Edge {
 
     fn answer(&mut self, tag: u64, answer: Answer<'_>) {
         let Some(Who { conn, token, since, level }) = self.connections.pending.answered(tag) else { return };
+        self.connections.memory.abandoned.set(tag as u32, false);
         if matches!(answer, Answer::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam::queue::ArrayQueue;
 use quorate_base::Nanos;
@@ -34,15 +35,24 @@ pub fn silent() -> Arc<dyn Bell> {
 /// Returns how many parcels a lane holds and how many it can hold. Any thread may call it.
 pub type Depth = Box<dyn Fn() -> (usize, usize) + Send>;
 
+/// The bytes in a lane that limits them.
+struct Load<T> {
+    bytes: AtomicUsize,
+    most: usize,
+    weigh: fn(&T) -> usize,
+}
+
 pub struct Tx<T> {
     queue: Arc<ArrayQueue<T>>,
     bell: Arc<dyn Bell>,
     /// Parcels that were posted while the lane was full.
     waiting: VecDeque<T>,
+    load: Option<Arc<Load<T>>>,
 }
 
 pub struct Rx<T> {
     queue: Arc<ArrayQueue<T>>,
+    load: Option<Arc<Load<T>>>,
 }
 
 /// A lane within one loop.
@@ -53,7 +63,13 @@ pub fn lane<T>(capacity: usize) -> (Tx<T>, Rx<T>) {
 /// A lane to another thread, which `bell` wakes.
 pub fn lane_with_bell<T>(capacity: usize, bell: Arc<dyn Bell>) -> (Tx<T>, Rx<T>) {
     let queue = Arc::new(ArrayQueue::new(capacity));
-    (Tx { queue: queue.clone(), bell, waiting: VecDeque::new() }, Rx { queue })
+    (Tx { queue: queue.clone(), bell, waiting: VecDeque::new(), load: None }, Rx { queue, load: None })
+}
+
+/// Makes a new lane report no room while it holds more than `most` bytes. Slots that it has reported before can still be filled.
+pub fn limit_bytes<T>((tx, rx): (Tx<T>, Rx<T>), most: usize, weigh: fn(&T) -> usize) -> (Tx<T>, Rx<T>) {
+    let load = Some(Arc::new(Load { bytes: AtomicUsize::new(0), most, weigh }));
+    (Tx { load: load.clone(), ..tx }, Rx { load, ..rx })
 }
 
 impl<T> fmt::Debug for Tx<T> {
@@ -71,7 +87,8 @@ impl<T> fmt::Debug for Rx<T> {
 impl<T> Tx<T> {
     /// Slots free now. Only this sender fills them, so they stay free until it sends.
     pub fn room(&self) -> usize {
-        if self.waiting.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 }
+        let is_heavy = self.load.as_ref().is_some_and(|load| load.bytes.load(Ordering::Relaxed) > load.most);
+        if self.waiting.is_empty() && !is_heavy { self.queue.capacity() - self.queue.len() } else { 0 }
     }
 
     pub fn depth(&self) -> Depth
@@ -84,6 +101,9 @@ impl<T> Tx<T> {
 
     /// Sends a parcel; the caller has checked `room`. A full lane here is a bug of the sender.
     pub fn send(&mut self, parcel: T) {
+        if let Some(load) = &self.load {
+            load.bytes.fetch_add((load.weigh)(&parcel), Ordering::Relaxed);
+        }
         assert!(self.queue.push(parcel).is_ok(), "a lane was overfilled: its sender did not check its room");
         // The length is read after the push. If it were read before, the receiver could empty the lane in between and fall asleep
         // without ever being woken. A receiver that still has an earlier parcel to take also finds this one.
@@ -120,7 +140,16 @@ impl<T> Tx<T> {
 impl<T> Rx<T> {
     pub fn take(&mut self) -> Option<T> {
         // Most lanes are empty most of the time, and `pop` needs a full barrier to find that out.
-        if self.queue.is_empty() { None } else { self.queue.pop() }
+        let parcel = if self.queue.is_empty() { None } else { self.queue.pop() }?;
+        if let Some(load) = &self.load {
+            load.bytes.fetch_sub((load.weigh)(&parcel), Ordering::Relaxed);
+        }
+        Some(parcel)
+    }
+
+    /// The bytes in the lane, if it limits them.
+    pub fn bytes(&self) -> usize {
+        self.load.as_ref().map_or(0, |load| load.bytes.load(Ordering::Relaxed))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -147,6 +176,16 @@ mod tests {
         fn ring(&self) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    #[test]
+    fn a_lane_has_no_room_while_it_holds_too_many_bytes() {
+        let (mut tx, mut rx) = limit_bytes(lane(8), 100, |bytes: &usize| *bytes);
+        tx.send(60);
+        tx.send(70);
+        assert_eq!((tx.room(), rx.bytes()), (0, 130));
+        rx.take();
+        assert_eq!((tx.room(), rx.bytes()), (7, 70));
     }
 
     #[test]

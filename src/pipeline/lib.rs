@@ -16,6 +16,7 @@
 //! Only [`layout`] decides which stages share a thread. [`station`] is the interface between a thread's event loop and its
 //! stages.
 
+pub mod account;
 pub mod apply;
 pub mod checkpoints;
 pub mod edge;

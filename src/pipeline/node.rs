@@ -8,13 +8,14 @@ use quorate_journal::{OpenError, Opened, flag};
 use quorate_realms::machine::{Machine, NEWEST};
 use quorate_replica::{Found, Options, Replica, Standing, Timing};
 
+use crate::account::{self, Account};
 use crate::apply::{Apply, ApplyLanes};
 use crate::checkpoints::{CheckpointLimits, Setup};
 use crate::edge::{self, Edge};
-use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, silent};
+use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, limit_bytes, silent};
 use crate::layout::{Endpoint, Stage};
 use crate::order::{EdgeLanes, Order, OrderLanes, OrderLimits};
-use crate::parcel::{Answer, Ask};
+use crate::parcel::{Answer, Ask, EdgeOut};
 use crate::peer::{DirKey, Peers, Roll};
 use crate::snapshot_files::{self, SnapshotFiles};
 use crate::stages::{LastTurns, Stages};
@@ -41,6 +42,8 @@ pub struct Tuning {
     pub owed_bytes: usize,
     /// Batches kept in memory for followers that lag.
     pub cache_bytes: usize,
+    /// The limit of the account of memory that clients make the node hold.
+    pub client_bytes: usize,
     /// Whether the leader compacts the kv realm on its own; the number is the most history, in bytes, that it keeps.
     pub kv_compacts: Option<u64>,
     /// Records that `apply` visits for reads in one turn, at most.
@@ -66,6 +69,7 @@ impl Default for Tuning {
             window_count: 64,
             owed_bytes: 64 << 20,
             cache_bytes: 16 << 20,
+            client_bytes: account::DEFAULT_LIMIT,
             kv_compacts: Some(u64::MAX),
             read_visits: crate::apply::reads::VISITS,
             reap_every: Nanos::from_millis(60_000),
@@ -166,7 +170,9 @@ impl Core {
             let (tx, from_order) = lane_with_bell(EDGE_NEWS, bell(at(Stage::Order), edge));
             order_edges.push(EdgeLanes { rx, tx });
             let (to_apply, reads) = lane_with_bell(EDGE_LANE, bell(edge, at(Stage::Apply)));
-            let (outcomes, from_apply) = lane_with_bell(EDGE_NEWS, bell(at(Stage::Apply), edge));
+            let replies = lane_with_bell(EDGE_NEWS, bell(at(Stage::Apply), edge));
+            let most = Account::queue_bytes(tuning.client_bytes, edges);
+            let (outcomes, from_apply) = limit_bytes(replies, most, EdgeOut::bytes);
             lanes.extend([
                 (format!("edge{n}_order"), to_order.depth()),
                 (format!("order_edge{n}"), order_edges[n].tx.depth()),

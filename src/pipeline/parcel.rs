@@ -117,6 +117,17 @@ pub struct Answers {
     pub catalog: Option<Arc<catalog::State>>,
 }
 
+impl EdgeOut {
+    /// The memory of the replies and changes in this parcel.
+    pub fn bytes(&self) -> usize {
+        match self {
+            EdgeOut::Outcomes(outcomes) => outcomes.replies.capacity() + outcomes.changes.bytes.capacity(),
+            EdgeOut::Answers(answers) => answers.bytes.capacity(),
+            _ => 0,
+        }
+    }
+}
+
 /// Order to apply.
 #[derive(Debug)]
 pub enum ApplyIn {

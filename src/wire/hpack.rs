@@ -44,6 +44,11 @@ fn broken(what: &str) -> Malformed {
 }
 
 impl Decoder {
+    /// The bytes of the dynamic table and the scratch buffer.
+    pub fn memory(&self) -> usize {
+        self.bytes + self.spare.capacity()
+    }
+
     /// Calls `each` with every name and value of a complete block. After an error the connection must close, because the dynamic
     /// table no longer matches the peer's.
     pub fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Result<(), Malformed> {

@@ -181,6 +181,11 @@ pub fn take_head<'a, 'h>(
 }
 
 impl Requests {
+    /// The bytes held for an incomplete chunked body.
+    pub fn memory(&self) -> usize {
+        self.growing.as_ref().map_or(0, |growing| growing.body.capacity())
+    }
+
     /// Takes a request with at most `body_max` bytes of body off the front of `input`. Writes `100 Continue` to `out` if the
     /// client expects it.
     pub fn take<'a, 'h>(

@@ -3,8 +3,12 @@
 //! Input is processed even while output is blocked, so PING and WINDOW_UPDATE frames are never delayed. Output that exceeds the
 //! client's windows is buffered in its stream.
 
+mod memory;
+
 use std::borrow::Cow;
 
+pub use memory::Memory;
+use memory::Meter;
 use quorate_base::planted::{self, Bug};
 
 use super::Malformed;
@@ -95,6 +99,7 @@ pub struct Server<C> {
     waiting: usize,
     unsent: usize,
     next: u32,
+    meter: Meter,
 }
 
 struct Block {
@@ -118,11 +123,22 @@ struct Stream<C> {
     /// Whether the client has half-closed the stream.
     heard: bool,
     taken: i64,
+    measured: Option<Memory>,
 }
 
 impl<C> Stream<C> {
     fn new(id: u32, call: Option<C>, heard: bool) -> Stream<C> {
-        Stream { id, call, extra: 0, content: Vec::new(), sent: 0, last: None, heard, taken: 0 }
+        Stream {
+            id,
+            call,
+            extra: 0,
+            content: Vec::new(),
+            sent: 0,
+            last: None,
+            heard,
+            taken: 0,
+            measured: None,
+        }
     }
 
     fn unsent(&self) -> usize {
@@ -150,6 +166,7 @@ impl<C> Default for Server<C> {
             waiting: 0,
             unsent: 0,
             next: 0,
+            meter: Meter::default(),
         }
     }
 }
@@ -385,6 +402,7 @@ impl<C> Server<C> {
 
     /// Replaces a stream with a tombstone. Shifting the later streams would make mass resets take quadratic time.
     fn take_out(&mut self, at: usize) -> Stream<C> {
+        self.meter.touch(&mut self.streams[at]);
         let closed = Stream::new(self.streams[at].id, None, true);
         let stream = std::mem::replace(&mut self.streams[at], closed);
         self.closed += 1;
@@ -401,12 +419,16 @@ impl<C> Server<C> {
             self.closed = 0;
         }
         self.streams.push(Stream::new(id, Some(call), end));
+        self.meter.changed.push(id);
     }
 
     pub fn call(&mut self, stream: u32) -> Option<&mut C> {
-        self.at(stream).and_then(|at| self.streams[at].call.as_mut())
+        let at = self.at(stream)?;
+        self.meter.touch(&mut self.streams[at]);
+        self.streams[at].call.as_mut()
     }
 
+    /// All calls. [`Server::memory`] does not notice changes that are made this way.
     pub fn calls(&mut self) -> impl Iterator<Item = (u32, &mut C)> {
         self.streams.iter_mut().filter_map(|stream| Some((stream.id, stream.call.as_mut()?)))
     }
@@ -451,6 +473,7 @@ impl<C> Server<C> {
     pub fn send(&mut self, stream: u32, room: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let Some(at) = self.at(stream) else { return };
         let its = &mut self.streams[at];
+        self.meter.touch(its);
         if its.unsent() > 0 {
             let before = its.content.len();
             write(&mut its.content);
@@ -540,6 +563,7 @@ impl<C> Server<C> {
             }
             return;
         }
+        self.meter.touch(its);
         (its.content, its.sent) = (Vec::new(), 0);
         self.waiting -= 1;
         if let Some(trailers) = its.last.take() {

@@ -44,6 +44,11 @@ pub struct Socket {
 }
 
 impl Socket {
+    /// The bytes held for an incomplete message.
+    pub fn memory(&self) -> usize {
+        self.message.as_ref().map_or(0, Vec::capacity)
+    }
+
     /// Consumes frames until a message of at most `max` bytes is complete. Writes pongs and close frames to `out`, including the
     /// close frame for a protocol error.
     pub fn next(&mut self, input: &mut &[u8], out: &mut Vec<u8>, max: usize) -> Result<Heard, Malformed> {

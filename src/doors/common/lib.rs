@@ -16,6 +16,8 @@
 //! - **Back-pressure**: if `Cx::admits` returns false, `on_bytes` leaves the frame unread and returns `Stop::Permits`. When
 //!   permits are free again, the edge offers the waiting frames, oldest connection first. A request that a session has already
 //!   admitted and queued needs no second check.
+//! - **Memory**: the edge asks `Door::usage` what a session holds, and closes the largest connections when the node is short of
+//!   memory. A door needs no limit of its own for that.
 
 mod addresses;
 pub mod exchange;
@@ -26,6 +28,7 @@ pub mod probe;
 pub mod secret;
 mod server;
 mod standing;
+mod usage;
 pub mod watch;
 
 use std::net::SocketAddr;
@@ -43,6 +46,7 @@ use quorate_realms::tree;
 use quorate_state::RealmId;
 pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Traffic, Worker};
 pub use standing::{Pulse, Standing};
+pub use usage::Usage;
 
 /// The maximum number of pending list requests per connection. At this limit the door stops reading, because each list can cost a
 /// millisecond and produce a large response that the client may not read.
@@ -231,6 +235,10 @@ pub trait Door {
     fn on_own_answer(&mut self, token: u64, answer: Answer<'_>, crowd: &mut impl Crowd<Self::Session>) {
         let _ = (token, answer, crowd);
     }
+
+    /// The memory that the session and the door's tables hold for this connection. The edge adds its own buffers. It asks in each
+    /// turn in which it has called the session, so this must not visit all requests or watches.
+    fn usage(&self, session: &mut Self::Session, conn: ConnId) -> Usage;
 
     /// Describes a connection for the admin pages.
     fn client(&self, session: &Self::Session, conn: ConnId) -> Client {

@@ -16,8 +16,6 @@ pub struct Link {
     out: Vec<u8>,
     /// The earlier pieces. Most connections never have any.
     full: Option<Box<Full>>,
-    /// Bytes of output that the session holds back behind an unfinished response.
-    pub kept_back: usize,
     /// If set, the connection is closed for this reason after its output is sent.
     pub closing: Option<&'static str>,
     /// When `on_alarm` is due.
@@ -32,6 +30,7 @@ pub struct Link {
 struct Full {
     pieces: VecDeque<Vec<u8>>,
     bytes: usize,
+    capacity: usize,
 }
 
 impl Default for Link {
@@ -39,7 +38,6 @@ impl Default for Link {
         Link {
             out: Vec::new(),
             full: None,
-            kept_back: 0,
             closing: None,
             alarm: Nanos::MAX,
             awaits_reader: false,
@@ -54,11 +52,17 @@ impl Link {
         self.out.len() + self.full.as_ref().map_or(0, |full| full.bytes)
     }
 
+    /// The memory of the buffered output.
+    pub fn capacity(&self) -> usize {
+        self.out.capacity() + self.full.as_ref().map_or(0, |full| full.capacity)
+    }
+
     /// The buffer for the next response. `fresh` supplies an empty buffer if one is needed.
     pub fn out(&mut self, fresh: impl FnOnce() -> Vec<u8>) -> &mut Vec<u8> {
         if self.out.len() >= PIECE {
             let full = self.full.get_or_insert_default();
             full.bytes += self.out.len();
+            full.capacity += self.out.capacity();
             full.pieces.push_back(std::mem::take(&mut self.out));
         }
         if self.out.capacity() == 0 {
@@ -74,6 +78,7 @@ impl Link {
         };
         let piece = full.pieces.pop_front().expect("there is no row without a piece");
         full.bytes -= piece.len();
+        full.capacity -= piece.capacity();
         if full.pieces.is_empty() {
             self.full = None;
         }

@@ -24,10 +24,12 @@ pub struct Bounds {
     pub write_bytes: usize,
     /// Reads without an answer.
     pub reads: usize,
-    /// Bytes of queries gathered in one turn.
+    /// Bytes of those reads.
     pub query_bytes: usize,
     /// Touches gathered in one turn. Further touches are counted and dropped, which is safe because clients repeat them.
     pub touches: usize,
+    /// Bytes of larger buffers that are kept for reuse.
+    pub pool_bytes: usize,
 }
 
 impl Default for Bounds {
@@ -36,8 +38,9 @@ impl Default for Bounds {
             writes: 64 << 10,
             write_bytes: 16 << 20,
             reads: 64 << 10,
-            query_bytes: 4 << 20,
+            query_bytes: 16 << 20,
             touches: 64 << 10,
+            pool_bytes: 32 << 20,
         }
     }
 }
@@ -103,6 +106,7 @@ struct Asked {
     generation: u32,
     /// The next entry in the free list, if this one is free.
     next_free: u32,
+    bytes: u32,
     waiting: Option<Who>,
 }
 
@@ -127,12 +131,10 @@ const NONE: u32 = u32::MAX;
 /// The slot of writes and reads that belong to a door and not to a connection. The generation is the door's number.
 pub const NOBODY: u32 = u32::MAX;
 
-/// The maximum number of buffers kept for reuse. `POOLED_BYTES_MAX` limits their size, and fits one turn's responses to a busy
-/// connection.
-const POOL: usize = 256;
-/// The higher limit for small buffers. An event for thousands of watchers needs one buffer each.
+/// The maximum number of small buffers kept for reuse. An event for thousands of watchers needs one buffer each.
 const POOL_SMALL: usize = 4096;
 const SMALL: usize = 1 << 10;
+/// The largest buffer kept for reuse. It fits one turn's responses to a busy connection.
 const POOLED_BYTES_MAX: usize = 2 * PIECE;
 
 /// The pending requests of one edge lane.
@@ -154,6 +156,7 @@ pub struct PendingRequests {
     asked: Vec<Asked>,
     free: u32,
     reading: usize,
+    reading_bytes: usize,
     pub touches: Vec<(u8, u64)>,
     pub touches_dropped: u64,
     /// The number of commands and queries issued so far.
@@ -257,11 +260,6 @@ impl<'a> Cx<'a> {
         self.link.unsent()
     }
 
-    /// Reports how many bytes of output the session buffers itself. They count as output that the client has not read.
-    pub fn keeps_back(&mut self, bytes: usize) {
-        self.link.kept_back = bytes;
-    }
-
     /// Sends a datagram at the end of the turn. `write` must only append to the vector.
     pub fn send_datagram(&mut self, by: Listener, to: impl Into<Ends>, write: impl FnOnce(&mut Vec<u8>)) {
         let all = &mut self.pending.datagrams;
@@ -326,6 +324,7 @@ impl PendingRequests {
             asked: Vec::new(),
             free: NONE,
             reading: 0,
+            reading_bytes: 0,
             touches: Vec::new(),
             touches_dropped: 0,
             issued: 0,
@@ -350,6 +349,16 @@ impl PendingRequests {
     /// Reads that wait for their answer.
     pub fn reading(&self) -> usize {
         self.reading
+    }
+
+    /// The bytes of the writes and reads that wait for their results.
+    pub fn bytes(&self) -> usize {
+        self.waiting_bytes + self.reading_bytes
+    }
+
+    /// The pending reads, each as the low half of its tag and its connection.
+    pub fn readers(&self) -> impl Iterator<Item = (u32, ConnId)> {
+        (0..).zip(&self.asked).filter_map(|(at, asked)| Some((at, asked.waiting?.conn)))
     }
 
     /// Sequence of the oldest write without an outcome; the next one's if there is none.
@@ -379,6 +388,7 @@ impl PendingRequests {
         asked.generation = asked.generation.wrapping_add(1);
         asked.next_free = std::mem::replace(&mut self.free, at);
         self.reading -= 1;
+        self.reading_bytes -= std::mem::take(&mut asked.bytes) as usize;
         Some(who)
     }
 
@@ -386,7 +396,7 @@ impl PendingRequests {
         self.waiting.len() < self.bounds.writes
             && self.waiting_bytes < self.bounds.write_bytes
             && self.reading < self.bounds.reads
-            && self.local.bytes.len() + self.linear.bytes.len() < self.bounds.query_bytes
+            && self.reading_bytes < self.bounds.query_bytes
     }
 
     fn write(
@@ -428,7 +438,11 @@ impl PendingRequests {
             Level::Local => &mut self.local,
             Level::Linearizable => &mut self.linear,
         };
+        let start = queries.bytes.len();
         query(&mut queries.bytes);
+        let bytes = queries.bytes.len() - start + size_of::<ReadItem>() + size_of::<Asked>();
+        self.asked[tag as u32 as usize].bytes = bytes as u32;
+        self.reading_bytes += bytes;
         queries.items.push(ReadItem {
             tag,
             realm: realm as u8,
@@ -444,7 +458,7 @@ impl PendingRequests {
         self.issued += 1;
         if self.free == NONE {
             let at = self.asked.len() as u64;
-            self.asked.push(Asked { generation: 0, next_free: NONE, waiting: Some(who) });
+            self.asked.push(Asked { generation: 0, next_free: NONE, bytes: 0, waiting: Some(who) });
             return at;
         }
         let at = self.free;
@@ -468,7 +482,8 @@ impl PendingRequests {
     }
 
     pub fn give_back(&mut self, mut buffer: Vec<u8>) {
-        let room = if buffer.capacity() <= SMALL { POOL_SMALL } else { POOL };
+        let room =
+            if buffer.capacity() <= SMALL { POOL_SMALL } else { self.bounds.pool_bytes / POOLED_BYTES_MAX };
         if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity()) && self.pool.len() < room {
             buffer.clear();
             self.pool.push(buffer);

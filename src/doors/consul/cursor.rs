@@ -34,6 +34,17 @@ pub struct ListCursor {
     pub has_hidden: bool,
 }
 
+/// Estimates for an entry of `sorted` or `tags`, and for a filter or one of its patterns.
+const ROW_BYTES: usize = 128;
+const FILTER_BYTES: usize = 32 << 10;
+
+impl ListCursor {
+    pub fn memory(&self) -> usize {
+        let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.patterns) * FILTER_BYTES);
+        self.next.len() + self.ops.capacity() + (self.sorted.len() + self.tags.len()) * ROW_BYTES + filter
+    }
+}
+
 #[derive(Debug)]
 pub struct Sorted {
     pub rank: Rank,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_door::{Answer, Client, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls};
+use quorate_door::{Answer, Client, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls, Usage};
 use quorate_realms::catalog as realm;
 use quorate_realms::catalog::ops::{GIVEN_UP, STAGE};
 use quorate_realms::catalog::restore::put_stage;
@@ -193,6 +193,10 @@ impl Door for Consul {
 
     fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_serving(&mut self.lane, cx);
+    }
+
+    fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
+        session.usage(&self.lane.waits)
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

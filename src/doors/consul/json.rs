@@ -123,6 +123,24 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
+/// Estimates the memory of the parsed form of `json`, without its strings. It can be a hundred times the length.
+pub fn parsed_size(json: &[u8]) -> usize {
+    let (mut size, mut in_text, mut is_escaped) = (0, false, false);
+    for &byte in json {
+        match byte {
+            _ if in_text => {
+                (in_text, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped)
+            }
+            b'"' => in_text = true,
+            b'{' => size += 640,
+            b'[' => size += 128,
+            b',' | b':' => size += 64,
+            _ => {}
+        }
+    }
+    size
+}
+
 /// Indentation may add this many bytes, plus twice the length of the input. Lines beyond that are joined, because deeply nested
 /// JSON would grow several hundred times.
 const FREE_INDENT: usize = 64 << 10;

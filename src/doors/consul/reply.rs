@@ -24,6 +24,9 @@ const HIDDEN: &str = "X-Consul-Results-Filtered-By-Acls";
 /// Shorter bodies are not compressed.
 const GZIP_MIN: usize = 1400;
 
+/// The buffers of a compressor.
+const PRESS_BYTES: usize = 320 << 10;
+
 /// A response under construction.
 #[derive(Debug, Default)]
 pub struct Reply {
@@ -87,6 +90,14 @@ pub struct NodeStatus<'a> {
 }
 
 impl Reply {
+    /// The bytes of the body so far, and of the position in its source.
+    pub fn memory(&self) -> usize {
+        size_of::<Reply>()
+            + self.body.capacity()
+            + self.cursor.memory()
+            + self.archive.as_ref().map_or(0, |_| PRESS_BYTES)
+    }
+
     /// Sets the index of the data's last change. If a blocking query has already seen it, waits for one of `notices`.
     pub fn block_on(&mut self, request: &Request, index: u64, notices: &[Notice<'_>]) -> Progress {
         let index = index.max(1); // A client that received 0 would never block.

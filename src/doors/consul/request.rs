@@ -185,6 +185,13 @@ pub fn token<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
 }
 
 impl Request {
+    /// The bytes that this request holds.
+    pub fn memory(&self) -> usize {
+        let agent = if let Via::Agent(name) = &self.via { name.len() } else { 0 };
+        let texts = self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent;
+        size_of::<Request>() + texts + self.params.capacity() * size_of::<[u32; 3]>() + self.body.capacity()
+    }
+
     pub fn new(
         http: http1::Request<'_, '_>,
         from: IpAddr,

@@ -34,7 +34,11 @@ struct Group {
     /// The waiting connections, each with the index that it has seen.
     waiting: BTreeMap<ConnId, u64>,
     notices: Vec<Handle>,
+    bytes: usize,
 }
+
+/// The memory of an entry in one of the tables, without its key.
+const ENTRY_BYTES: usize = 128;
 
 /// Encodes a notice as a key of the range table.
 fn place(notice: &Notice<'_>) -> Vec<u8> {
@@ -52,6 +56,7 @@ impl Waits {
     /// Parks a connection until a change matches one of the encoded notices. Returns its group.
     pub fn join(&mut self, request: Request, notices: &[u8], conn: ConnId) -> u32 {
         let (group_key, seen) = (request.group_key(), request.index);
+        let bytes = request.memory() + group_key.capacity() + 2 * notices.len();
         let number = *self.by_key.entry(group_key).or_insert_with(|| {
             self.last_number = self.last_number.wrapping_add(1);
             self.last_number
@@ -66,11 +71,17 @@ impl Waits {
                 };
                 self.notices.insert(&start, Some(&end), number)
             };
-            let notices = Notice::all(notices).map(add).collect();
-            Group { request, waiting: BTreeMap::new(), notices }
+            let notices: Vec<_> = Notice::all(notices).map(add).collect();
+            let bytes = bytes + (3 + notices.len()) * ENTRY_BYTES;
+            Group { request, waiting: BTreeMap::new(), notices, bytes }
         });
         group.waiting.insert(conn, seen);
         number
+    }
+
+    /// The memory of a group. It counts for each member, because any of them may be the last.
+    pub fn memory(&self, number: u32) -> usize {
+        self.groups.get(&number).map_or(0, |group| group.bytes)
     }
 
     /// Removes a connection from its group and returns its request.

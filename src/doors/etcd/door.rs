@@ -6,7 +6,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::exchange::ToMover;
-use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken, Tls};
+use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken, Tls, Usage};
 use quorate_realms::kv::ops::reply_flag;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
@@ -72,6 +72,10 @@ impl Door for Etcd {
 
     fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_serving(cx);
+    }
+
+    fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
+        session.usage()
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

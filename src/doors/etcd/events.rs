@@ -47,6 +47,9 @@ impl Session {
         }
         let (mut rest, mut has_room) = (bytes, false);
         let stop = loop {
+            if self.conn().awaits_permit(cx) {
+                break Stop::Permits;
+            }
             match self.conn().server.next::<Request>(&mut rest, cx.out()) {
                 Ok(Event::Need(bytes)) => break Stop::Frame(bytes),
                 Ok(Event::Request { stream, mut head, end }) => match head.as_http() {

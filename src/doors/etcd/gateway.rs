@@ -100,6 +100,9 @@ impl Session {
                 break Stop::Session;
             }
             let conn = self.conn();
+            if conn.awaits_permit(cx) {
+                break Stop::Permits;
+            }
             let stream = conn.last;
             let is_busy = conn.server.call(stream).is_some();
             let Some(http1) = &mut conn.http1 else { unreachable!("the connection uses HTTP/1.1") };
@@ -184,6 +187,7 @@ impl Session {
             self.answer(cx, stream, status, kind, &text);
         }
         if let Some(is_linear) = read {
+            self.conn().is_overdrawn |= !cx.admits();
             cx.user = ops::ITSELF;
             read_totals(
                 cx,
@@ -197,6 +201,10 @@ impl Session {
     pub(crate) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end: bool) {
         let conn = self.conn();
         let is_websocket = conn.http1.as_ref().is_some_and(|http1| http1.socket.is_some());
+        // Asking for the call also makes the server measure its memory again.
+        if conn.server.call(stream).is_none() {
+            return;
+        }
         let Some(Web { route, body, .. }) = conn.web.get_mut(&stream) else { return };
         let call = match route {
             Route::Call { call, .. } => Some(*call),
@@ -215,6 +223,7 @@ impl Session {
             return;
         }
         let body = std::mem::take(body);
+        conn.is_overdrawn |= call.is_none() && !cx.admits();
         let Some((method, request, _)) = call else { return self.execute_v2(door, cx, stream, &body) };
         // Keys and values are in base64, which has none of these characters.
         let values = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();

@@ -79,6 +79,7 @@ impl Session {
             return self.refuse(cx, stream, &refused);
         }
         if let Some(act) = lookup {
+            self.conn().is_overdrawn |= !cx.admits();
             let payload = act.encode();
             cx.write(&auth_command(0), RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
         }
@@ -193,6 +194,7 @@ impl Session {
             return;
         }
         let conn = self.conn();
+        conn.is_overdrawn |= method.is_stream() && !cx.admits();
         conn.counts.on_request(method, message.len());
         cx.user = conn.server.call(stream).map_or(0, |call| call.user);
         if method.sets_password() || is_unauthenticated(cx, cx.user) && method.logs_as_user() {

@@ -17,7 +17,9 @@ use exactly_once::Opening;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::watch::Watches;
-use quorate_door::{Addresses, Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Taken, Tls};
+use quorate_door::{
+    Addresses, Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Taken, Tls, Usage,
+};
 pub use quorate_protocol::wire;
 use quorate_state::RealmId;
 pub use server::{Args, Config, Server};
@@ -115,6 +117,12 @@ impl Door for Native {
     }
 
     fn on_serving(&mut self, _session: &mut Session, _cx: &mut Cx<'_>) {} // No response depends on it.
+
+    fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
+        // A lease is in the list of the session and in `keepers`.
+        let leases = session.leases.len() * 3 * size_of::<(u64, ConnId)>();
+        Usage { watches: session.watching.bytes() + leases, ..Usage::default() }
+    }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {
         self.addresses.go(session.from);

@@ -13,6 +13,7 @@ pub mod auth;
 mod board;
 mod conn_stats;
 mod handshake;
+mod item;
 mod jaas;
 mod keeper;
 pub mod lists;
@@ -44,7 +45,9 @@ pub use locals::Locals;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
-use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Taken, Tls, Write};
+use quorate_door::{
+    Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Taken, Tls, Usage, Write,
+};
 use quorate_observe::Audit;
 pub use quorate_realms::tree::acl::IDS_MAX;
 use quorate_realms::tree::acl::{self, Scheme, perm};
@@ -341,6 +344,15 @@ impl Door for Zk {
 
     fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.awaits_leader(self, cx);
+    }
+
+    fn usage(&self, session: &mut Session, conn: ConnId) -> Usage {
+        Usage {
+            requests: session.queue_bytes(),
+            responses: session.long_bytes(),
+            watches: self.watches.bytes_of(conn),
+            parked: 0,
+        }
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

@@ -35,9 +35,6 @@ pub(super) struct Long {
 impl Session {
     /// The buffer for output to the client. During a long read, this is the queue behind its response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
-        if self.long.is_some() {
-            cx.keeps_back(self.held_out());
-        }
         match self.last_long() {
             Some(long) if !planted::is(Bug::OvertakeLongRead) => &mut long.behind,
             _ => cx.out(),
@@ -47,6 +44,12 @@ impl Session {
     /// The size of the unfinished long responses and the output queued behind them.
     pub(super) fn held_out(&self) -> usize {
         self.long.iter().flat_map(|all| all.iter()).map(|long| long.reply.len() + long.behind.len()).sum()
+    }
+
+    /// The memory of the long reads.
+    pub(super) fn long_bytes(&self) -> usize {
+        let bytes = |long: &Long| long.query.len() + long.reply.capacity() + long.behind.capacity();
+        self.long.iter().flat_map(|all| all.iter()).map(bytes).sum()
     }
 
     pub(super) fn has_many_long(&self) -> bool {
@@ -95,14 +98,12 @@ impl Session {
         let Some(all) = &mut self.long else { return false };
         let long = all.front_mut().expect("there is no row without one");
         if long.picture.read_on(&long.query, &mut long.mark, &mut long.reply) == Flow::Again {
-            cx.keeps_back(self.held_out());
             return true;
         }
         let Long { xid, code, reply, behind, last, .. } = all.pop_front().expect("just seen");
         if all.is_empty() {
             self.long = None;
         }
-        cx.keeps_back(self.held_out());
         let reply = door.heed(self, cx.now, code, &reply);
         wire::write_reply(cx.out(), xid, reply);
         cx.out().extend_from_slice(&behind);

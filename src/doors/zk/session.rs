@@ -20,6 +20,7 @@ use quorate_realms::tree::{self, LEVEL};
 use quorate_state::RealmId;
 
 use super::conn_stats::{Answered, ConnStats};
+use super::item::{Item, Step};
 use super::locals::{RISEN, Scope};
 use super::long::Longs;
 use super::reconfig::Reconfig;
@@ -44,39 +45,6 @@ pub(super) enum Phase {
     Open,
     /// A pending request will close the connection. Further input is discarded.
     Leaving,
-}
-
-/// A request without a reply.
-#[derive(Debug)]
-struct Item {
-    xid: i32,
-    code: i32,
-    since: Nanos,
-    step: Step,
-    /// The request is a write that scans a subtree.
-    is_scan: bool,
-}
-
-#[derive(Debug)]
-enum Step {
-    /// The request's record, held until earlier requests are answered.
-    Held(Box<[u8]>),
-    /// Issued as a write or read. A read that sets a watch keeps its path here, and a `multiRead` its record.
-    Asked(Option<Box<[u8]>>),
-    /// A `setWatches` request, split into pieces that are issued as separate reads.
-    Watches(VecDeque<Vec<u8>>),
-    /// A change of members, which takes several answers.
-    Reconfig(Box<Reconfig>),
-    /// A finished response that waits to reach the front. `last` closes the connection after it.
-    Ready { err: i32, body: Vec<u8>, last: bool },
-    /// Closes the connection without a response when it reaches the front.
-    Hang,
-}
-
-impl Step {
-    fn is_asked(&self) -> bool {
-        matches!(self, Step::Asked(_) | Step::Watches(_) | Step::Reconfig(_))
-    }
 }
 
 /// One connection's state.
@@ -108,6 +76,7 @@ pub struct Session {
     written: u64,
     /// The zxid of the last response from the realm.
     shown: u64,
+    /// The sum of `Item::bytes` over the queue.
     held_bytes: usize,
     /// Fields of the handshake request, kept until it is answered.
     pub(super) last_zxid: i64,
@@ -247,8 +216,14 @@ impl Session {
             return self.on_ping(door, cx, head.xid);
         }
         door.lane().outstanding.add(1);
-        let mut item =
-            Item { xid: head.xid, code: head.code, since: cx.now, step: Step::Hang, is_scan: false };
+        let mut item = Item {
+            xid: head.xid,
+            code: head.code,
+            since: cx.now,
+            bytes: record.len(),
+            step: Step::Hang,
+            is_scan: false,
+        };
         let ready = |err, last| Step::Ready { err, body: Vec::new(), last };
         let has_keeper = cx.standing().level >= tree::keeper::LEVEL;
         let flags = keeper::flags(head.code, record).filter(|_| has_keeper && door.config.keeper);
@@ -276,17 +251,13 @@ impl Session {
                 }
                 if self.issued == self.queue.len() && self.may_ask(head.code) && !item.is_scan {
                     let step = self.ask(cx, head.code, record, false);
-                    self.queue.push_back(Item { step, ..item });
+                    self.push(Item { step, ..item });
                     self.issued += 1;
                     return;
                 }
-                self.held_bytes += record.len();
                 Step::Held(record.into())
             }
-            Ok(Sort::Table) => {
-                self.held_bytes += record.len();
-                Step::Held(record.into())
-            }
+            Ok(Sort::Table) => Step::Held(record.into()),
             Ok(Sort::Ping) => ready(code::OK, false),
             Ok(Sort::LongList) => ready(code::INVALID_ACL, false),
             Ok(Sort::WhoAmI) => Step::Ready { err: code::OK, body: self.who_am_i(), last: false },
@@ -310,8 +281,23 @@ impl Session {
         if matches!(step, Step::Ready { last: true, .. } | Step::Hang) {
             self.phase = Phase::Leaving;
         }
-        self.queue.push_back(Item { step, ..item });
+        self.push(Item { step, ..item });
         self.pump(door, cx);
+    }
+
+    fn push(&mut self, item: Item) {
+        let bytes = match &item.step {
+            Step::Asked(None) => 0,
+            Step::Ready { body, .. } => body.capacity(),
+            _ => item.bytes,
+        };
+        self.held_bytes += bytes;
+        self.queue.push_back(Item { bytes, ..item });
+    }
+
+    /// The memory of the queue, and of the client's ids.
+    pub(super) fn queue_bytes(&self) -> usize {
+        self.held_bytes + self.queue.capacity() * size_of::<Item>() + self.ids.bytes().len()
     }
 
     /// The fast path for the most common request, a ping on an idle connection. It bypasses the queue.
@@ -478,6 +464,7 @@ impl Session {
     /// Takes the first item, which has its answer, out of the queue.
     fn answered(&mut self, door: &Zk, now: Nanos) -> Item {
         let item = self.queue.pop_front().expect("an answer to a request");
+        self.held_bytes -= item.bytes;
         assert!(item.step.is_asked(), "a completed request never stays at the front");
         self.issued -= 1;
         self.asked -= 1;
@@ -505,6 +492,7 @@ impl Session {
                     _ => {}
                 }
                 let item = self.queue.pop_front().expect("just seen");
+                self.held_bytes -= item.bytes;
                 self.issued = self.issued.saturating_sub(1);
                 self.finish(door, cx, item);
             }
@@ -532,7 +520,6 @@ impl Session {
             Step::Held(_) if next.is_scan && !door.scans.try_begin(cx.conn) => false,
             Step::Held(record) => {
                 let (record, is_scan) = (std::mem::take(record), next.is_scan);
-                self.held_bytes -= record.len();
                 let step = self.ask(cx, code, &record, is_scan);
                 self.queue[self.issued].step = step;
                 self.issued += 1;
@@ -548,7 +535,6 @@ impl Session {
             Step::Hang => return self.part(cx, "invalid length in a request record"),
             Step::Ready { err, body, last } => (err, body, last),
             Step::Held(record) => {
-                self.held_bytes -= record.len();
                 let (err, body) = self.on_table(door, cx, item.code, &record);
                 (err, body, false)
             }

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use quorate_base::ConnId;
 use quorate_realms::tree::paths;
 
+/// The memory of a watch without its path.
+const WATCH_BYTES: usize = 192;
+
 /// Watch modes, as bits that can be combined.
 pub mod mode {
     /// Removed when it fires.
@@ -31,7 +34,8 @@ enum Paths {
     #[default]
     None,
     One(Arc<[u8]>),
-    Many(BTreeSet<Arc<[u8]>>),
+    /// The paths and their total length.
+    Many(BTreeSet<Arc<[u8]>>, usize),
 }
 
 /// The watchers of one path. Most paths have one.
@@ -72,7 +76,7 @@ impl Paths {
         match self {
             Paths::None => None,
             Paths::One(one) => (**one == *path).then_some(one),
-            Paths::Many(many) => many.get(path),
+            Paths::Many(many, _) => many.get(path),
         }
     }
 
@@ -80,16 +84,19 @@ impl Paths {
         match self {
             Paths::None => *self = Paths::One(path),
             Paths::One(one) if *one == path => {}
-            Paths::One(one) => *self = Paths::Many(BTreeSet::from([one.clone(), path])),
-            Paths::Many(many) => {
-                many.insert(path);
+            Paths::One(one) => {
+                let length = one.len() + path.len();
+                *self = Paths::Many(BTreeSet::from([one.clone(), path]), length);
+            }
+            Paths::Many(many, length) => {
+                *length += path.len() * usize::from(many.insert(path));
             }
         }
     }
 
     fn pop(&mut self) -> Option<Arc<[u8]>> {
         match self {
-            Paths::Many(many) => many.pop_first(),
+            Paths::Many(many, length) => many.pop_first().inspect(|path| *length -= path.len()),
             _ => match std::mem::take(self) {
                 Paths::One(one) => Some(one),
                 _ => None,
@@ -103,8 +110,8 @@ impl Paths {
             Paths::None => return true,
             Paths::One(one) if **one != *path => return false,
             Paths::One(_) => {}
-            Paths::Many(many) => {
-                many.remove(path);
+            Paths::Many(many, length) => {
+                *length -= path.len() * usize::from(many.remove(path));
                 if !many.is_empty() {
                     return false;
                 }
@@ -118,7 +125,7 @@ impl Paths {
         let (one, many) = match self {
             Paths::None => (None, None),
             Paths::One(one) => (Some(one), None),
-            Paths::Many(many) => (None, Some(many)),
+            Paths::Many(many, _) => (None, Some(many)),
         };
         one.into_iter().chain(many.into_iter().flatten())
     }
@@ -277,7 +284,16 @@ impl Watches {
         self.by_seat.get(conn).map_or(0, |own| match own {
             Paths::None => 0,
             Paths::One(_) => 1,
-            Paths::Many(many) => many.len(),
+            Paths::Many(many, _) => many.len(),
+        })
+    }
+
+    /// The memory of a connection's watches. A path counts for each of its watchers, although they share it.
+    pub fn bytes_of(&self, conn: ConnId) -> usize {
+        self.by_seat.get(conn).map_or(0, |own| match own {
+            Paths::None => 0,
+            Paths::One(path) => WATCH_BYTES + path.len(),
+            Paths::Many(many, length) => many.len() * WATCH_BYTES + length,
         })
     }
 
@@ -333,6 +349,11 @@ impl Watches {
 
     /// Adds modes to a connection's watch on a path.
     pub fn add(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) {
+        // Otherwise clients could add watches faster than those of closed connections are removed.
+        let mut freed = 0;
+        while freed < WATCH_BYTES + path.len() && self.has_left() {
+            freed += self.forget_on();
+        }
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
 
@@ -353,17 +374,16 @@ impl Watches {
         !self.left.is_empty()
     }
 
-    /// Removes one watched path of a closed connection.
-    pub fn forget_on(&mut self) {
-        let Some((conn, own)) = self.left.last_mut() else { return };
-        let conn = *conn;
-        match own.pop() {
-            Some(path) => {
-                self.set(Kind::Data, &path, conn, 0);
-                self.set(Kind::Child, &path, conn, 0);
-            }
-            None => drop(self.left.pop()),
-        }
+    /// Removes one watched path of a closed connection, and returns its memory.
+    pub fn forget_on(&mut self) -> usize {
+        let Some((conn, path)) = self.left.last_mut().and_then(|(conn, own)| Some((*conn, own.pop()?)))
+        else {
+            self.left.pop();
+            return 0;
+        };
+        self.set(Kind::Data, &path, conn, 0);
+        self.set(Kind::Child, &path, conn, 0);
+        WATCH_BYTES + path.len()
     }
 
     /// Appends each connection that must be notified of a change at `path` to `told`, once. Consumes one-time watches.

@@ -51,6 +51,12 @@ impl Net for EventLoop {
         }
     }
 
+    fn abort(&mut self, conn: ConnId) {
+        if let Some(slot) = self.sockets.find(conn) {
+            self.finish(slot);
+        }
+    }
+
     fn close(&mut self, conn: ConnId) {
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.at(slot);

@@ -12,6 +12,7 @@ use quorate_state::table::KEYS_AHEAD;
 
 use super::Apply;
 use super::paging::Readiness;
+use crate::account::Abandoned;
 use crate::parcel::{Answers, EdgeOut, Reads};
 use crate::reads_after::ReadsAfter;
 
@@ -20,7 +21,7 @@ pub const VISITS: usize = work::RECORDS_PER_TURN;
 /// The most pictures of the tree that edges have at a time: each keeps old pages in memory. Beyond, writes wait for long reads.
 const PICTURES_MAX: usize = 64;
 /// Bytes of answers that go to an edge together, unless the last one is longer.
-const PARCEL_BYTES: usize = 256 << 10;
+pub(super) const PARCEL_BYTES: usize = 256 << 10;
 /// The most bytes that are reserved for an answer before its size is known.
 const ANSWER_ROOM: usize = 16 << 10;
 
@@ -30,6 +31,8 @@ pub(super) struct Answering {
     /// Records that a turn looks at.
     pub visits: usize,
     mark: Mark,
+    /// By lane.
+    abandoned: Vec<Arc<Abandoned>>,
     trees: Vec<Weak<Picture>>,
     /// The reads being answered, the next item of them, and the answers that are not sent yet.
     pub parcel: Option<(Reads, usize)>,
@@ -50,6 +53,7 @@ impl Default for Answering {
         Answering {
             visits: VISITS,
             mark: Mark::default(),
+            abandoned: Vec::new(),
             trees: Vec::new(),
             parcel: None,
             answers: Answers::default(),
@@ -78,6 +82,11 @@ impl Apply {
         if has_users != self.standing.has_users() {
             self.standing.pulse.has_users.set(has_users.into());
         }
+    }
+
+    /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
+    pub fn skip_reads(&mut self, abandoned: Vec<Arc<Abandoned>>) {
+        self.reads.abandoned = abandoned;
     }
 
     /// How many records a turn may look at for reads.
@@ -223,12 +232,15 @@ impl Apply {
             // Begun in an earlier turn: this turn's whole share is for it.
             let is_long = self.reads.mark.at.is_some();
             let Answers { items, bytes, pictures, trees, catalog, .. } = &mut self.reads.answers;
+            let abandoned = self.reads.abandoned.get(usize::from(reads.lane));
             let mut visited = 0;
             let permission = self.machine.may_ask(item.realm, item.user, query, &mut visited);
             self.reads.mark.spend(visited, 0);
             if let Err(refused) = permission {
                 self.reads.mark.spend(1, 0);
                 reply::bare(bytes, refused, self.machine.kv().revision());
+            } else if !is_long && abandoned.is_some_and(|reads| reads.has(item.tag as u32)) {
+                self.reads.mark.spend(1, 0);
             } else if self.machine.bounces(item.realm, item.user, item.is_linear, query, bytes) {
                 self.reads.mark.spend(1, query.len());
             } else if let Some(picture) = self.machine.picture(item.realm, query) {

@@ -6,7 +6,7 @@
 mod cuts;
 mod input;
 mod list;
-mod unsent;
+mod memory;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -14,11 +14,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use list::Listing;
+use memory::Memory;
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, Origin, work};
-use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, place};
+use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, Usage, place};
 use quorate_observe::Throttle;
-use unsent::Unsent;
 
 use crate::edge::counters::Counters;
 use crate::edge::doors::Accepted;
@@ -51,11 +51,11 @@ struct Connection {
     paused: bool,
     /// Bytes that the network has taken but not sent; 0: no send is in flight.
     sending: usize,
-    /// When that send started or, without a send, when the buffered partial request last grew.
+    /// The memory of that send, and when it started.
+    sending_capacity: usize,
     moved_at: Nanos,
-    /// This connection's share of the lane's `unsent` total, and how much of that is a partial request.
-    unsent: usize,
-    kept: u32,
+    /// What the account has charged for this connection.
+    usage: Usage,
     /// Something waits for the send in flight: more output, input, or the end of the connection.
     is_behind: bool,
     is_dirty: bool,
@@ -72,9 +72,9 @@ struct Connection {
 }
 
 impl Connection {
-    /// Bytes of an incomplete request. Input that the lane itself holds back is not the client's fault and does not count.
-    fn beginning(&self) -> u32 {
-        if self.held == Held::No { self.inbox.len() as u32 } else { 0 }
+    /// Bytes of output that the client has not read.
+    fn unsent(&self) -> usize {
+        self.link.unsent() + self.sending
     }
 }
 
@@ -88,7 +88,7 @@ pub(super) struct Connections {
     limits: Limits,
     slots: Vec<Option<Connection>>,
     open: usize,
-    /// Connections with output, or about to close.
+    /// Connections whose session was called, or that have output or are about to close.
     dirty: Vec<ConnId>,
     /// Connections whose session may want its input now.
     retry: Vec<ConnId>,
@@ -103,7 +103,9 @@ pub(super) struct Connections {
     sends_under_way: usize,
     /// Connections where something waits for a send in flight.
     behind: usize,
-    unsent: Unsent,
+    /// Bytes of output that clients have not read.
+    unsent: usize,
+    pub(super) memory: Memory,
     throttle: Throttle<(&'static str, IpAddr)>,
     /// All work so far, in the unit of `quorate_base::work`, and the amount at which this turn has used its budget.
     pub(super) work: usize,
@@ -114,6 +116,9 @@ pub(super) struct Connections {
 
 /// Connections visited by one slice of a walk over all of them.
 const WALK: usize = 1000;
+
+/// The longest send that the network finishes by itself after its connection is closed.
+const SHORT_SEND: usize = 16 << 10;
 
 impl Connections {
     pub(super) fn new(origin: Origin, bounds: Bounds, limits: Limits) -> Connections {
@@ -141,7 +146,8 @@ impl Connections {
             sweep_at: Nanos::MAX,
             sends_under_way: 0,
             behind: 0,
-            unsent: Unsent::new(limits.out_all_bytes, limits.connections),
+            unsent: 0,
+            memory: Memory::new(bounds.reads),
             throttle: Throttle::default(),
             work: 0,
             turn_end: work::TURN,
@@ -183,7 +189,7 @@ impl Connections {
         let counters = &self.counters;
         let (writes, bytes) = self.pending.writing();
         counters.connections.set(self.open as u64);
-        counters.unsent_bytes.set(self.unsent.total() as u64);
+        counters.unsent_bytes.set(self.unsent as u64);
         counters.parked_now.set(self.parked.len() as u64);
         counters.writes_pending.set(writes as u64);
         counters.write_bytes_pending.set(bytes as u64);
@@ -227,6 +233,7 @@ impl Connections {
         }
         assert!(self.slots[slot].is_none(), "the network assigned slot {slot} twice");
         // A door may refuse a client at once. `with` skips connections that are closing, so this one is scheduled here.
+        self.unsent += link.unsent();
         let is_leaving = link.closing.is_some();
         self.slots[slot] = Some(Connection {
             generation: conn.generation,
@@ -241,8 +248,8 @@ impl Connections {
             paused: false,
             sending: 0,
             moved_at: Nanos(0),
-            unsent: 0,
-            kept: 0,
+            sending_capacity: 0,
+            usage: Usage::default(),
             is_behind: false,
             is_dirty: is_leaving,
             is_retrying: false,
@@ -274,13 +281,13 @@ impl Connections {
         let mut cx = Cx::new(self.now, conn, self.serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
         connection.issued = connection.issued.saturating_add((self.pending.issued - issued) as u32);
+        self.unsent += connection.link.unsent() - before;
         let work = connection.link.unsent() - before + std::mem::take(&mut self.pending.spent);
         self.work += work::CALL + work;
         if work >= self.longest.1 || self.longest.0 != self.now {
             self.longest = (self.now, work, conn);
         }
-        let link = &connection.link;
-        if !connection.is_dirty && (link.closing.is_some() || link.unsent() + link.kept_back > 0) {
+        if !connection.is_dirty {
             connection.is_dirty = true;
             self.dirty.push(conn);
         }
@@ -303,7 +310,9 @@ impl Connections {
     pub(super) fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) -> bool {
         self.pending.give_back(buffer);
         let Some(connection) = find(&mut self.slots, conn) else { return false };
-        (connection.sending, connection.moved_at) = (0, self.now);
+        self.unsent -= std::mem::take(&mut connection.sending);
+        connection.usage.responses -= connection.sending_capacity;
+        self.memory.usage.responses -= std::mem::take(&mut connection.sending_capacity);
         self.sends_under_way -= 1;
         self.behind -= usize::from(std::mem::take(&mut connection.is_behind));
         if !connection.is_dirty && (connection.link.closing.is_some() || connection.link.unsent() > 0) {
@@ -322,7 +331,6 @@ impl Connections {
             connection.alarm_queued = self.now;
             self.alarms.push(Reverse((self.now, conn)));
         }
-        self.update_unsent(conn);
         !(self.dirty.is_empty() && self.retry.is_empty()) || self.deadline() <= self.now
     }
 
@@ -345,6 +353,7 @@ impl Connections {
         }
         self.dirty = dirty;
         self.make_room(doors, net);
+        self.abandon_reads();
     }
 
     fn flush_one(&mut self, doors: &mut Doors, conn: ConnId, net: &mut impl Net) {
@@ -354,6 +363,7 @@ impl Connections {
             && let Some(buffer) = connection.link.next_piece()
         {
             (connection.sending, connection.moved_at) = (buffer.len(), self.now);
+            connection.sending_capacity = buffer.capacity();
             self.sends_under_way += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
@@ -362,20 +372,26 @@ impl Connections {
             }
             net.send(conn, buffer);
         }
+        if connection.link.unsent() == 0 && connection.link.owns_buffer() {
+            self.pending.give_back(connection.link.forget_output());
+        }
         self.note_pending_output(conn);
-        self.update_unsent(conn);
+        self.measure(doors, conn);
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.link.closing.is_some() {
             self.end_session(doors, conn);
             // If more output waits behind a send in flight, `on_sent` schedules the connection again.
-            if find(&mut self.slots, conn).is_some_and(|connection| connection.link.unsent() == 0) {
+            // It does the same after a long send, which must stay in the account.
+            let is_done = |connection: &mut Connection| {
+                connection.link.unsent() == 0
+                    && (connection.sending <= SHORT_SEND
+                        || self.now.since(connection.moved_at) >= self.limits.stall)
+            };
+            if find(&mut self.slots, conn).is_some_and(is_done) {
                 self.counters.hung_up.add(1);
                 net.close(conn);
                 self.remove(doors, conn);
             }
-        } else if connection.unsent - connection.kept as usize > self.limits.out_max_bytes {
-            self.counters.cut_output.add(1);
-            self.cut(doors, conn, "it does not read", net);
         }
     }
 
@@ -405,7 +421,9 @@ impl Connections {
             self.open -= 1;
             self.sends_under_way -= usize::from(connection.sending > 0);
             self.behind -= usize::from(connection.is_behind);
-            self.unsent.change(conn, connection.unsent, 0);
+            self.unsent -= connection.unsent();
+            self.memory.usage = self.memory.usage - connection.usage;
+            self.memory.has_closed = true;
             self.pending.give_back(connection.link.forget_output());
             self.slots[conn.slot as usize] = None;
         }
@@ -452,6 +470,7 @@ impl Connections {
         if connection.sending > 0 && self.now.since(connection.moved_at) >= self.limits.stall {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
             self.counters.cut_stalled.add(1);
+            self.unsent -= connection.link.unsent();
             drop(connection.link.forget_output());
             connection.link.closing.get_or_insert("client does not read");
             if !connection.is_dirty {
@@ -490,7 +509,7 @@ impl Connections {
 
     pub(super) fn deadline(&self) -> Nanos {
         let alarm = self.alarms.peek().map_or(Nanos::MAX, |Reverse((at, _))| *at);
-        alarm.min(self.sweep_at)
+        alarm.min(self.sweep_at).min(self.memory.deadline(self.now))
     }
 
     fn conn_at(&self, slot: usize) -> Option<ConnId> {

@@ -13,12 +13,8 @@ counters!(
         ended: Total,
         /// Connections closed by the server, after their last output.
         hung_up: Total,
-        /// Connections cut because too much output waited for a client that does not read.
-        cut_output: Total,
-        /// Connections cut because all clients together left too much output unread, or too many requests incomplete.
+        /// Connections cut because clients together held too much memory.
         cut_crowded: Total,
-        /// Connections cut because too much came in after they were paused.
-        cut_input: Total,
         /// Connections cut because nothing of a send went out for too long.
         cut_stalled: Total,
         /// Times that this node lost its contact to a leader with a quorum; ZooKeeper's clients are disconnected then.

@@ -261,8 +261,9 @@ fn local_reads_go_to_apply_and_linearizable_ones_to_order() {
 
 #[test]
 fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
-    let limits = Limits { out_high_bytes: 100, out_max_bytes: 1000, ..Limits::default() };
+    let limits = Limits { out_high_bytes: 100, ..Limits::default() };
     let mut w = World::new(Bounds::default(), limits);
+    w.edge.charge_to(Account::new(2000, 1).into());
     w.client(0);
     let ping = frame(Ask::Ping, 1, b"");
     w.bytes(0, &ping.repeat(20));
@@ -280,7 +281,7 @@ fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
         w.turn();
     }
     assert_eq!(w.net.closed, [0]);
-    assert_eq!(w.edge.counters().cut_output.read(), 1);
+    assert_eq!(w.edge.counters().cut_crowded.read(), 1);
     assert_eq!(w.gauges().0, 0);
 }
 
@@ -397,7 +398,7 @@ fn idle_connections_own_no_buffers() {
     w.deliver();
     assert_eq!(w.edge.connections.buffers(), 0);
     let place = connections::Connections::connection_bytes();
-    assert!(place <= 344, "a connection takes {place} bytes");
+    assert!(place <= 368, "a connection takes {place} bytes");
 }
 
 /// Operators must be able to list the most expensive of more connections than one turn visits, and to end one of them.
@@ -450,40 +451,77 @@ fn answer_at_once(w: &mut World, slot: u32, answers: usize, bytes: usize) {
     w.from_apply.send(EdgeOut::Answers(parcel));
 }
 
-#[test]
-fn a_client_that_does_not_read_is_cut_when_memory_is_short() {
-    let mut w = World::new(Bounds::default(), Limits { out_all_bytes: 10_000, ..Limits::default() });
-    (0..4).for_each(|slot| w.client(slot));
-    for (slot, bytes) in [(0, 2_500), (1, 5_000), (2, 1_000)] {
-        answer_at_once(&mut w, slot, 1, bytes);
-        w.turn();
-    }
-    w.now = w.now.plus(Nanos::from_millis(300));
-    // A client that has just been answered may still be reading, however long the answer is.
-    answer_at_once(&mut w, 3, 1, 6_000);
+/// A world on the first lane of an account that gives connections 12,000 bytes.
+fn short_of_memory(lanes: usize) -> (World, Arc<Account>) {
+    let (mut w, account) =
+        (World::new(Bounds::default(), Limits::default()), Arc::new(Account::new(16_000, lanes)));
+    w.edge.charge_to(account.clone());
+    (w, account)
+}
+
+fn begin_request(w: &mut World, slot: u32, bytes: usize) {
+    w.bytes(slot, &frame(Ask::Write, 1, &vec![0; 20_000])[..bytes]);
     w.turn();
-    assert_eq!(w.net.closed, [1], "the largest client that does not read");
-    let counters = w.edge.counters();
-    assert_eq!((counters.cut_crowded.read(), w.gauges().0), (1, 3));
-    w.deliver();
-    w.turn();
-    assert_eq!(counters.unsent_bytes.read(), 0);
 }
 
 #[test]
-fn an_incomplete_request_is_cut_when_memory_is_short() {
-    let mut w = World::new(Bounds::default(), Limits { out_all_bytes: 10_000, ..Limits::default() });
-    (0..3).for_each(|slot| w.client(slot));
-    let whole = frame(Ask::Write, 1, &vec![0; 20_000]);
-    for (slot, bytes) in [(0, 2_500), (1, 5_000)] {
-        w.bytes(slot, &whole[..bytes]);
+fn the_largest_connection_is_cut_when_memory_is_short() {
+    let (mut w, account) = short_of_memory(1);
+    (0..4).for_each(|slot| w.client(slot));
+    for (slot, bytes) in [(0, 2_500), (1, 6_000), (2, 1_000), (3, 4_000)] {
+        answer_at_once(&mut w, slot, 1, bytes);
         w.turn();
     }
-    w.now = w.now.plus(Nanos::from_millis(300));
-    w.bytes(2, &whole[..6_000]);
+    assert_eq!(w.net.closed, [1]);
+    w.deliver();
     w.turn();
-    assert_eq!(w.net.closed, [1], "the largest of those that send no more");
-    assert_eq!(w.edge.counters().unsent_bytes.read(), 8_500);
+    assert_eq!(w.edge.counters().unsent_bytes.read(), 0);
+    assert!(account.holders().all(|(_, bytes)| bytes == 0));
+}
+
+#[test]
+fn many_small_connections_of_one_address_do_not_displace_another_client() {
+    let (mut w, _) = short_of_memory(1);
+    let (at, from) = (quorate_doors::native::LISTENER, ([10, 0, 0, 1], 9).into());
+    w.rig.edge.on_net(
+        Nanos(1),
+        NetEvent::Accepted { conn: rig::conn(0), at, from, by: None },
+        &mut w.rig.net,
+    );
+    begin_request(&mut w, 0, 5_000);
+    for slot in 1..20 {
+        w.client(slot);
+        begin_request(&mut w, slot, 1_000);
+    }
+    assert!(w.net.closed.len() >= 12 && !w.net.closed.contains(&0), "{:?}", w.net.closed);
+}
+
+#[test]
+fn a_lane_exceeds_its_share_only_until_another_needs_the_memory() {
+    let (mut w, account) = short_of_memory(2);
+    w.client(0);
+    begin_request(&mut w, 0, 10_000);
+    assert!(w.turn().deadline < w.now.plus(Nanos::from_millis(50)) && w.net.closed.is_empty());
+    account.publish(1, quorate_doors::Usage { watches: 3_000, ..Default::default() }, 0, 0);
+    w.turn();
+    assert_eq!(w.net.closed, [0]);
+}
+
+#[test]
+fn the_reads_of_a_closed_connection_are_abandoned_until_they_are_answered() {
+    let mut w = World::new(Bounds::default(), Limits::default());
+    for slot in 0..2 {
+        w.client(slot);
+        w.bytes(slot, &frame(Ask::ReadLocal, 1, &get(b"k")).repeat(20));
+    }
+    w.rig.end(0, quorate_base::ports::Ended::Closed);
+    w.turn();
+    let (reads, abandoned) = (w.apply.take().unwrap(), w.edge.abandoned());
+    let marks = || reads.items.iter().map(|item| abandoned.has(item.tag as u32)).collect::<Vec<_>>();
+    assert_eq!(marks(), [[true; 20], [false; 20]].concat());
+    w.rig.answer(&quorate_realms::Machine::new(), &reads);
+    w.turn();
+    assert_eq!(marks(), [false; 40]);
 }
 
 #[test]

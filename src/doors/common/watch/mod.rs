@@ -33,6 +33,9 @@ const WATCHES_MAX: usize = 200_000;
 const MATCHES_MAX: usize = WATCHES_MAX;
 pub const WATCHES_EACH: usize = 10_000;
 
+/// The memory of a watch without its keys.
+const WATCH_BYTES: usize = 160;
+
 /// The maximum number of pending history reads per connection. Each can produce an answer of the maximum size.
 const HISTORIES_MAX: u32 = 8;
 
@@ -77,6 +80,8 @@ pub trait Watcher: Sized {
 pub struct Watching {
     /// Sorted by watch number.
     all: Vec<(u64, Handle)>,
+    /// The memory of these watches.
+    bytes: usize,
     /// The number of pending history reads.
     histories: u32,
     /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
@@ -144,6 +149,12 @@ impl Watching {
         self.all.is_empty()
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+            + self.all.capacity() * size_of::<(u64, Handle)>()
+            + self.waiting.capacity() * size_of::<u64>()
+    }
+
     /// The watch's position in `all`, or the position at which to insert it.
     fn find(&self, number: u64) -> Result<usize, usize> {
         self.all.binary_search_by_key(&number, |(known, _)| *known)
@@ -201,6 +212,12 @@ impl Watches {
             end => self.ranges.insert(want.key, Some(end), watch),
         };
         watching.all.insert(at, (number, handle));
+        let (bytes, mut freed) = (self.bytes_of(handle), 0);
+        watching.bytes += bytes;
+        // Otherwise clients could add watches faster than those of closed connections are removed.
+        while freed < bytes && self.has_left() {
+            freed += self.forget_some();
+        }
         if want.revision > 0 && !S::ASKS_NOW {
             self.catch_up(session, cx, number, handle);
             return true;
@@ -218,7 +235,12 @@ impl Watches {
     pub fn cancel<S: Watcher>(&mut self, session: &mut S, number: u64) -> Option<u64> {
         let watching = session.watching();
         let (_, handle) = watching.all.remove(watching.find(number).ok()?);
+        watching.bytes -= self.bytes_of(handle);
         self.ranges.remove(handle).map(|watch| watch.next)
+    }
+
+    fn bytes_of(&self, handle: Handle) -> usize {
+        self.ranges.range(handle).map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
     }
 
     /// Queues the watches of a closed connection for removal by `forget_some`.
@@ -232,13 +254,15 @@ impl Watches {
         !self.left.is_empty()
     }
 
-    /// Removes one watch of a closed connection.
-    pub fn forget_some(&mut self) {
-        let Some(gone) = self.left.last_mut() else { return };
-        match gone.all.pop() {
-            Some((_, handle)) => drop(self.ranges.remove(handle)),
-            None => drop(self.left.pop()),
-        }
+    /// Removes one watch of a closed connection, and returns its memory.
+    pub fn forget_some(&mut self) -> usize {
+        let Some((_, handle)) = self.left.last_mut().and_then(|gone| gone.all.pop()) else {
+            self.left.pop();
+            return 0;
+        };
+        let bytes = self.bytes_of(handle);
+        self.ranges.remove(handle);
+        bytes
     }
 
     /// Whether this watch has caught up, so that it receives the changes after `revision` as they happen.

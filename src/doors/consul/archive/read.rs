@@ -34,6 +34,14 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// The bytes that are decompressed and not imported yet.
+    pub fn memory(&self) -> usize {
+        self.unzip.get_ref().capacity()
+            + self.text.capacity()
+            + self.listed.capacity()
+            + self.record.capacity()
+    }
+
     pub fn new(importer: Importer) -> Reader {
         Reader {
             unzip: GzDecoder::new(Vec::new()),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Ends, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
-use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Stop, Taken, Tls};
+use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Stop, Taken, Tls, Usage};
 use quorate_realms::catalog::{STATE, State};
 use quorate_state::RealmId;
 
@@ -291,6 +291,10 @@ impl Door for Dns {
     }
 
     fn on_serving(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
+
+    fn usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
+        Usage::default() // A session holds one question of a few hundred bytes.
+    }
 
     fn on_ended(&mut self, _: &mut Session, _: ConnId) {}
 

@@ -37,6 +37,9 @@ const RETRY_DELAY: Nanos = Nanos(50_000_000);
 /// The work of parsing and converting one byte of a JSON body.
 const JSON_BYTE: usize = work::RECORD / 2;
 
+/// The most memory that the parsed form of a JSON body may take.
+const PARSED_MAX: usize = 8 << 20;
+
 impl Session {
     pub(super) fn begin(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
         if self.guard == Guard::Off && request.route.path.starts_with("/v1/acl/") {
@@ -159,6 +162,9 @@ impl Session {
         let fresh = if needs_id { lane.fresh_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE);
+            if crate::json::parsed_size(&request.body) > PARSED_MAX {
+                return self.refuse(cx, &Refused::new(413, "the request has too many JSON values; split it"));
+            }
         }
         let admitted = match state {
             Some(state) => rights::admit(&request, &lane.config, cx.standing(), state),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_door::watch::UNREAD_MAX;
-use quorate_door::{Cx, Numbered};
+use quorate_door::{Cx, Numbered, Usage};
 use quorate_wire::gzip::Press;
 use quorate_wire::http1::{Requests, put_close};
 
@@ -25,9 +25,13 @@ use crate::ops::Finish;
 use crate::refusal::Refused;
 use crate::reply::{NodeStatus, Reply};
 use crate::request::Request;
+use crate::waits::Waits;
 
 /// The time allowed for receiving a request. A snapshot upload must make progress in each such period.
 const READ_TIMEOUT: Nanos = Nanos(30_000_000_000);
+
+/// How often a slow reader of a shared response is measured again. Its share grows as the other readers finish.
+const SHARE_CHECK: Nanos = Nanos(250_000_000);
 
 /// One HTTP connection, which handles its requests in order. Consul's lock sessions are in `sessions`.
 pub struct Session {
@@ -90,6 +94,27 @@ impl Session {
         matches!(self.pending, Pending::Blocked(..))
     }
 
+    pub(crate) fn usage(&self, waits: &Waits) -> Usage {
+        let (request, responses) = match &self.pending {
+            Pending::Nothing | Pending::Lines(_) | Pending::Blocked(..) => (0, 0),
+            Pending::Held(request)
+            | Pending::State(request)
+            | Pending::Outcome(request, _)
+            | Pending::Renewal(request)
+            | Pending::Refresh(request)
+            | Pending::Repeat(request) => (request.memory(), 0),
+            Pending::LongResponse(long) => (long.request.memory(), long.reply.memory()),
+            Pending::Copied(response, _) => (0, response.capacity() / Arc::strong_count(response)),
+            Pending::Restoring(restore) | Pending::Staged(restore) => {
+                (restore.request.memory() + restore.reader.memory(), 0)
+            }
+            // The call to the other datacenter has a copy of the request.
+            Pending::Forwarded(waiting) => (2 * waiting.1.memory(), waiting.2.memory()),
+        };
+        let parked = self.group().map_or(0, |group| waits.memory(group));
+        Usage { requests: request + self.requests.memory(), responses, watches: 0, parked }
+    }
+
     fn respond(&mut self, cx: &mut Cx<'_>, request: &Request, reply: &Reply, press: &mut Press) {
         let now = cx.now;
         let (out, standing) = cx.out_and_standing();
@@ -143,6 +168,7 @@ impl Session {
             return self.end(cx);
         }
         cx.alarm_when_read();
+        cx.alarm(cx.now.plus(SHARE_CHECK));
         self.pending = Pending::Copied(response, end);
     }
 

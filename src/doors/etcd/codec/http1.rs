@@ -46,6 +46,11 @@ pub enum Front {
 }
 
 impl Http1 {
+    /// The bytes held for an incomplete body or message.
+    pub fn memory(&self) -> usize {
+        self.requests.memory() + self.socket.as_ref().map_or(0, Socket::memory)
+    }
+
     /// Takes a request off the front of `input`.
     pub fn take(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Front {
         let mut headers = EMPTY_HEADERS;

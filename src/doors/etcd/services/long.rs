@@ -83,7 +83,9 @@ impl Session {
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, long: &mut RangeScan) -> bool {
         let (options, in_order) = (long.options, long.pass != Pass::Gather);
         let (mut length, mut gathered, mut one) = (0, std::mem::take(&mut long.gathered), Vec::new());
-        let is_last = long.part(usize::MAX, |record| {
+        let start = gathered.len();
+        let is_last = long.part(quorate_base::work::TURN, |record| {
+            let before = gathered.len();
             if in_order {
                 one.clear();
                 options.put_one(&mut one, record);
@@ -91,10 +93,10 @@ impl Session {
             } else {
                 record.write(true, &mut gathered);
             }
-            0
+            gathered.len() - before
         });
         (long.length, long.gathered) = (long.length + length, gathered);
-        cx.spend(length as usize);
+        cx.spend(length as usize + long.gathered.len() - start);
         if !is_last {
             return false;
         }

@@ -60,7 +60,7 @@ impl Session {
                 let id = number_in(cancel.bytes(), 1) as i64;
                 let watches = &mut self.conn().watches;
                 if let Some(number) = watches.ids.remove(&(stream, id)) {
-                    watches.all.remove(&number);
+                    self.drop_watch(number);
                     door.watches.cancel(self, number);
                     self.defer(cx, Deferred::Canceled { stream, id, created: false, reason: "".into() });
                 }
@@ -145,6 +145,7 @@ impl Session {
     fn drop_watch(&mut self, number: u64) -> Option<WatchState> {
         let watches = &mut self.conn().watches;
         let watch = watches.all.remove(&number)?;
+        watches.held_bytes -= watch.held.capacity();
         watches.ids.remove(&(watch.stream, watch.id));
         Some(watch)
     }
@@ -378,8 +379,10 @@ impl Watcher for Session {
     }
 
     fn say_history(&mut self, cx: &mut Cx<'_>, number: u64, slice: &Slice<'_>) {
-        let Some(watch) = self.conn().watches.all.get_mut(&number) else { return };
+        let watches = &mut self.conn().watches;
+        let Some(watch) = watches.all.get_mut(&number) else { return };
         let mut held = std::mem::take(&mut watch.held);
+        watches.held_bytes -= held.capacity();
         for group in slice.all() {
             let mut rest = group.bytes;
             while let Some((event, before)) = Record::take_event(&mut rest) {
@@ -391,6 +394,7 @@ impl Watcher for Session {
             }
         }
         if slice.sub > 0 && !planted::is(Bug::SplitRevision) {
+            watches.held_bytes += held.capacity();
             watch.held = held; // Wait for the remaining events: a revision is never split.
             return;
         }

@@ -54,6 +54,11 @@ pub enum Pass {
 }
 
 impl RangeScan {
+    /// The bytes that the scan holds, without its picture. Gathered records count with the copies that their response needs.
+    pub fn memory(&self) -> usize {
+        size_of::<RangeScan>() + self.key.len() + self.end.len() + 4 * self.gathered.len()
+    }
+
     pub fn new(
         picture: Arc<Picture>,
         key: &[u8],

@@ -40,6 +40,8 @@ pub(crate) struct Connection {
     pub last: u32,
     /// Streams whose work waits for a permit, or for their client to read.
     pub parked: VecDeque<u32>,
+    /// A request that cannot be parked has run without a permit. Further input waits for one.
+    pub is_overdrawn: bool,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
     pub long: VecDeque<u32>,
@@ -96,6 +98,7 @@ impl Connection {
             http1,
             web: BTreeMap::new(),
             last: 0,
+            is_overdrawn: false,
             server: Server::default(),
             parked: VecDeque::new(),
             watches: WatchTable::default(),
@@ -123,6 +126,12 @@ impl Connection {
     /// Whether the connection has too much unread output to start another call.
     pub fn is_congested(&self, cx: &Cx<'_>) -> bool {
         self.server.unsent() + cx.out_len() > 4 * UNREAD_MAX
+    }
+
+    /// Whether the input must wait for a permit.
+    pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
+        self.is_overdrawn = self.is_overdrawn && !cx.admits();
+        self.is_overdrawn
     }
 
     /// Explains why a call has timed out. Returns `None` for methods that may wait indefinitely.

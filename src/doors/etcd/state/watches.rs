@@ -13,6 +13,8 @@ pub(crate) struct WatchTable {
     /// Watch numbers, by stream and watch id.
     pub ids: BTreeMap<(u32, i64), u64>,
     pub next: u64,
+    /// The memory of `WatchState::held` in all watches.
+    pub held_bytes: usize,
     /// The time of the next progress notification, or 0 if no watch wants one.
     pub tick: Nanos,
     /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.

@@ -53,6 +53,16 @@ pub(crate) struct V2 {
 }
 
 impl V2 {
+    /// The bytes of the request, and of its entry in `Waits`.
+    pub fn memory(&self) -> usize {
+        let parsed = match &self.request {
+            Some(KeyRequest::Change { payload, .. }) => payload.capacity(),
+            Some(KeyRequest::Node { path, .. } | KeyRequest::Wait { path, .. }) => 2 * path.len(),
+            None => 0,
+        };
+        size_of::<V2>() + self.verb.len() + self.target.len() + parsed
+    }
+
     pub fn new(verb: &str, target: &str) -> V2 {
         V2 { verb: verb.into(), target: target.into(), request: None, live: None }
     }

@@ -288,9 +288,9 @@ impl Bench {
         (out, peer.link.closing.is_some())
     }
 
-    /// The number of bytes that the session has reported through `Cx::keeps_back`.
-    pub fn kept_back(&self, conn: ConnId) -> usize {
-        self.connections.peers[&conn].link.kept_back
+    /// The number of bytes that the session holds for its responses.
+    pub fn kept_back(&mut self, conn: ConnId) -> usize {
+        self.door.usage(&mut self.connections.peers.get_mut(&conn).unwrap().session, conn).responses
     }
 
     /// Runs one turn of the door's own work. Returns false if it has none.

@@ -20,15 +20,14 @@ impl Connections {
             return;
         }
         if connection.held == Held::No {
-            return self.feed(doors, conn, bytes, net);
-        }
-        keep(&mut connection.inbox, bytes, &mut self.pending);
-        if connection.inbox.len() > self.limits.in_max_bytes {
-            self.counters.cut_input.add(1);
-            self.cut(doors, conn, "it exceeded the limit on pending input", net);
+            self.feed(doors, conn, bytes, net);
         } else {
+            keep(&mut connection.inbox, bytes, &mut self.pending);
             self.pause(conn, true, net);
         }
+        // Much input can arrive between two turns, and it can grow when it is parsed.
+        self.measure(doors, conn);
+        self.make_room(doors, net);
     }
 
     /// Offers the session the kept input and then `rest`, as far as it wants them.
@@ -98,9 +97,6 @@ impl Connections {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let is_empty = inbox.is_empty();
         (connection.inbox, connection.need, connection.held) = (inbox, need, held);
-        if connection.beginning() != connection.kept {
-            self.update_unsent(conn);
-        }
         self.note_pending_output(conn);
         match held {
             Held::No => return self.pause(conn, false, net),

@@ -50,7 +50,7 @@ impl Connections {
             let cost = match by {
                 Cost::Requests => requests,
                 Cost::Watches => doors.client(session, conn).watches as u64,
-                Cost::Unread => connection.unsent as u64,
+                Cost::Unread => connection.unsent() as u64,
             };
             self.listing.top.offer(cost, (conn, requests));
         }
@@ -71,6 +71,6 @@ impl Connections {
         let connection = Some(connection).filter(|connection| connection.generation == conn.generation)?;
         let client = connection.session.as_ref().map(|session| doors.client(session, conn))?;
         let (door, from) = (NAMES[usize::from(connection.door)], (connection.from, connection.port));
-        Some(Row { conn, door, from, client, requests, unread: connection.unsent })
+        Some(Row { conn, door, from, client, requests, unread: connection.unsent() })
     }
 }
