@@ -22,6 +22,8 @@ use crate::state::users::USER_CACHE_TTL;
 const MESSAGE_MAX: usize = 2 << 20;
 /// A request that decompresses to more than this needs a user, and stays compressed until the lane has time and memory for it.
 const UNPACKED_AT_ONCE: usize = 16 << 10;
+/// The same holds for a request that grows by more than this factor. The messages of a stream cannot wait, and are rejected.
+const UNPACKED_RATIO: usize = 32;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
@@ -112,7 +114,7 @@ impl Session {
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. Only the end of the stream was missing.
         }
-        let (user, mut unpack_left) = (call.user, MESSAGE_MAX);
+        let user = call.user;
         let mut kept = std::mem::take(&mut call.message);
         if !kept.is_empty() {
             kept.extend_from_slice(bytes);
@@ -129,11 +131,9 @@ impl Session {
                 grpc::Front::Whole(0, message) => self.on_message(door, cx, stream, method, message),
                 grpc::Front::Whole(packed, message) => {
                     let is_allowed = !method.is_open() && !is_unauthenticated(cx, user);
-                    let max =
-                        if is_allowed && is_stream { unpack_left } else { unpack_left.min(UNPACKED_AT_ONCE) };
+                    let max = UNPACKED_AT_ONCE.min(UNPACKED_RATIO * message.len());
                     match grpc::unpack(packed, is_packed, message, max) {
                         Ok(message) => {
-                            unpack_left -= message.len();
                             cx.spend(message.len());
                             self.on_message(door, cx, stream, method, &message);
                         }
