@@ -123,9 +123,7 @@ fn epochs(cluster: &Cluster) -> Vec<Option<u64>> {
 
 /// In MiB.
 fn resident(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
+    node.memory_kib("VmRSS") >> 10
 }
 
 /// The median, the 99th percentile and the maximum latency of a client that writes and reads now and then.

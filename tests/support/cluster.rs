@@ -137,6 +137,13 @@ impl Cluster {
         self.nodes().into_iter().find(|node| node.id == id).unwrap()
     }
 
+    /// The address of one of a node's listeners.
+    pub fn address(&self, id: u64, listener: &str) -> SocketAddr {
+        let text = std::fs::read_to_string(self.dir.join("cluster.json")).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&text).unwrap();
+        value["nodes"][id as usize - 1][listener].as_str().unwrap().parse().unwrap()
+    }
+
     pub fn servers(&self) -> Vec<String> {
         self.nodes().into_iter().map(|node| node.native).collect()
     }
@@ -245,6 +252,13 @@ impl Node {
 
     pub fn is_ready(&self) -> bool {
         get(self.admin, "/readyz").starts_with("HTTP/1.1 200 ")
+    }
+
+    /// A field of the process's status, such as `VmRSS`, in KiB.
+    pub fn memory_kib(&self, field: &str) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        line.expect("the node is running").trim().trim_end_matches(" kB").parse().unwrap()
     }
 
     pub fn signal(&self, number: i32) {

@@ -32,6 +32,10 @@ impl Keeper {
         keeper.frame().map(|_| keeper)
     }
 
+    pub fn into_stream(self) -> TcpStream {
+        self.stream
+    }
+
     fn send(&mut self, frame: &[u8]) -> Option<()> {
         self.stream.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat()).ok()
     }

@@ -163,3 +163,24 @@ fn a_node_with_huge_metadata_is_rejected() {
     let body = json!({"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"a": "b".repeat(100_000)}});
     assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }
+
+#[test]
+fn a_body_with_too_many_json_values_is_not_parsed() {
+    let mut world = world();
+    let conn = connect(&mut world, 1);
+    let body = json!({"Node": "n", "Address": "10.0.0.1", "X": vec![json!({"": 0}); 20_000]});
+    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 413);
+}
+
+#[test]
+fn parked_queries_are_charged_to_the_account() {
+    let mut world = world();
+    world.edge.charge_to(quorate_pipeline::account::Account::new(1 << 20, 1).into());
+    for slot in 1..=20 {
+        let conn = connect(&mut world, slot);
+        let head = format!("GET /v1/kv/{slot}?index=99 HTTP/1.1\r\nContent-Length: 100000\r\n\r\n");
+        world.bytes(conn, (head + &"x".repeat(100_000)).as_bytes());
+        run(&mut world);
+    }
+    assert!((12..16).contains(&world.net.closed.len()), "{:?}", world.net.closed);
+}

@@ -1,7 +1,10 @@
-//! Permission comes before hashing, decompressing and logging.
+//! Permission comes before hashing, decompressing and logging, and the account limits what calls hold.
+
+use std::sync::Arc;
 
 use quorate_doors::Standing;
 use quorate_doors::etcd::LEVEL;
+use quorate_pipeline::account::Account;
 use quorate_pipeline::parcel::EdgeOut;
 use quorate_wire::client::Heard;
 use quorate_wire::gzip::{Gzip, Press};
@@ -140,4 +143,41 @@ fn a_turn_decompresses_one_large_request() {
     world.turn();
     assert_eq!(world.logged.len(), 1);
     assert_eq!(codes(client.tell(&mut world, b"")), [0; 5]);
+}
+
+#[test]
+fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
+    let watch = pair(&pair(&[b'k'; 1000], b""), b"");
+    let unfinished = |client: &mut Client, out: &mut Vec<u8>| {
+        let stream = client.grpc.begin(out, PUT);
+        client.grpc.say(out, stream, &[0; 8 * frame::SIZE_MAX - 5], false);
+        out.truncate(out.len() - frame::HEAD - frame::SIZE_MAX);
+        stream
+    };
+    let watching = |client: &mut Client, out: &mut Vec<u8>| {
+        let stream = client.grpc.begin(out, "/etcdserverpb.Watch/Watch");
+        (0..50).for_each(|_| client.grpc.say(out, stream, &watch, false));
+        stream
+    };
+    check_charges("requests", unfinished);
+    check_charges("watches", watching);
+}
+
+/// `open` writes a call that holds more than 100 KB.
+fn check_charges(holder: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) {
+    let (mut world, account) = (world(), Arc::new(Account::new(1 << 20, 1)));
+    world.edge.charge_to(account.clone());
+    let held = || account.holders().find(|(name, _)| *name == holder).unwrap().1;
+    let (mut client, mut out) = (Client::new(&mut world, 0), Vec::new());
+    let stream = open(&mut client, &mut out);
+    client.tell(&mut world, &std::mem::take(&mut out));
+    assert!(held() > 100_000, "{holder}: {}", held());
+    client.grpc.cancel(&mut out, stream);
+    client.tell(&mut world, &std::mem::take(&mut out));
+    assert!(held() < 4_000, "{holder}: {}", held());
+    for _ in 0..10 {
+        open(&mut client, &mut out);
+    }
+    client.tell(&mut world, &out);
+    assert_eq!((held(), &world.net.closed[..]), (0, &[client.conn][..]));
 }
