@@ -132,6 +132,10 @@ pub trait Net {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>);
     /// Stops (or resumes) receiving from the connection: back-pressure.
     fn pause(&mut self, conn: ConnId, paused: bool);
+    /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for them.
+    fn throttle(&mut self, conn: ConnId, paused: bool) {
+        self.pause(conn, paused);
+    }
     /// Closes after everything has been sent. No `Ended` follows.
     fn close(&mut self, conn: ConnId);
     /// Like `close`, but gives up a send in flight, so that its buffer is freed at once.

@@ -411,6 +411,10 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         self.ports.pause(conn, paused);
     }
 
+    fn throttle(&mut self, conn: ConnId, paused: bool) {
+        self.ports.throttle(conn, paused);
+    }
+
     fn abort(&mut self, conn: ConnId) {
         if let Some(tls) = self.tls.as_deref_mut()
             && find(&mut tls.links, conn).is_some()

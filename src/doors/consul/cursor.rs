@@ -40,7 +40,7 @@ const FILTER_BYTES: usize = 32 << 10;
 
 impl ListCursor {
     pub fn memory(&self) -> usize {
-        let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.patterns) * FILTER_BYTES);
+        let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
         self.next.len() + self.ops.capacity() + (self.sorted.len() + self.tags.len()) * ROW_BYTES + filter
     }
 }

@@ -51,6 +51,12 @@ impl Net for EventLoop {
         }
     }
 
+    fn throttle(&mut self, conn: ConnId, paused: bool) {
+        let Some(slot) = self.sockets.find(conn) else { return };
+        self.sockets.at(slot).takes_late_bytes = true;
+        self.pause(conn, paused);
+    }
+
     fn abort(&mut self, conn: ConnId) {
         if let Some(slot) = self.sockets.find(conn) {
             self.finish(slot);
@@ -230,7 +236,7 @@ impl EventLoop {
             let bytes = buffers.bytes(id, done.result.max(0) as usize);
             self.counters.bytes_in.add(bytes.len() as u64);
             if socket.phase == Phase::Open && !bytes.is_empty() {
-                if socket.paused || !socket.held.is_empty() {
+                if socket.paused && !socket.takes_late_bytes || !socket.held.is_empty() {
                     socket.held.extend_from_slice(bytes);
                 } else {
                     let conn = self.sockets.name(slot);

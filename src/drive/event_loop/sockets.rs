@@ -56,6 +56,8 @@ pub struct Socket {
     pub paused: bool,
     /// Bytes that arrived between a pause and the end of the receive.
     pub held: Vec<u8>,
+    /// The station takes such bytes at once. See `Net::throttle`.
+    pub takes_late_bytes: bool,
     /// The end, reported after `held`.
     pub ended: Option<Ended>,
     pub sending: bool,

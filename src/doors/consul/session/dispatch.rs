@@ -163,7 +163,7 @@ impl Session {
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE);
             if crate::json::parsed_size(&request.body) > PARSED_MAX {
-                return self.refuse(cx, &Refused::new(413, "the request has too many JSON values; split it"));
+                return self.refuse(cx, &Refused::new(400, "the request has too many JSON values; split it"));
             }
         }
         let admitted = match state {

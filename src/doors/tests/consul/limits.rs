@@ -169,7 +169,7 @@ fn a_body_with_too_many_json_values_is_not_parsed() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = json!({"Node": "n", "Address": "10.0.0.1", "X": vec![json!({"": 0}); 20_000]});
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 413);
+    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }
 
 #[test]

@@ -116,7 +116,7 @@ impl Connections {
             && connection.paused != paused
         {
             connection.paused = paused;
-            net.pause(conn, paused);
+            net.throttle(conn, paused);
         }
     }
 
