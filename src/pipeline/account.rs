@@ -50,6 +50,7 @@ impl Account {
             write_bytes: usual.write_bytes.min(most),
             query_bytes: usual.query_bytes.min(most),
             pool_bytes: usual.pool_bytes.min(most),
+            read_window: (most as u64 / 2).clamp(1 << 20, 8 << 20),
             ..usual
         }
     }

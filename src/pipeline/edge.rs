@@ -422,8 +422,10 @@ impl Edge {
     }
 
     fn answer(&mut self, tag: u64, answer: Answer<'_>) {
+        let before = self.connections.pending.bytes();
         let Some(Who { conn, token, since, level }) = self.connections.pending.answered(tag) else { return };
-        self.connections.memory.abandoned.set(tag as u32, false);
+        let reply_bytes = if let Answer::Found(reply) = answer { reply.len() } else { 0 };
+        self.connections.end_read(conn, tag, before - self.connections.pending.bytes(), reply_bytes);
         if matches!(answer, Answer::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }

@@ -30,6 +30,7 @@ mod server;
 mod standing;
 mod usage;
 pub mod watch;
+mod window;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ use quorate_state::RealmId;
 pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Traffic, Worker};
 pub use standing::{Pulse, Standing};
 pub use usage::Usage;
+pub use window::ReadWindow;
 
 /// The maximum number of pending list requests per connection. At this limit the door stops reading, because each list can cost a
 /// millisecond and produce a large response that the client may not read.

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 
 use quorate_base::Nanos;
 
+use crate::ReadWindow;
+
 /// A piece that has reached this size takes no further responses.
 pub const PIECE: usize = 64 << 10;
 
@@ -24,6 +26,7 @@ pub struct Link {
     pub awaits_reader: bool,
     /// The alarm also fires as soon as the lane admits requests again.
     pub awaits_permit: bool,
+    pub reads: ReadWindow,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +45,7 @@ impl Default for Link {
             alarm: Nanos::MAX,
             awaits_reader: false,
             awaits_permit: false,
+            reads: ReadWindow::default(),
         }
     }
 }

@@ -26,6 +26,8 @@ pub struct Bounds {
     pub reads: usize,
     /// Bytes of those reads.
     pub query_bytes: usize,
+    /// The size of each connection's `ReadWindow`. The node's account sets it.
+    pub read_window: u64,
     /// Touches gathered in one turn. Further touches are counted and dropped, which is safe because clients repeat them.
     pub touches: usize,
     /// Bytes of larger buffers that are kept for reuse.
@@ -39,6 +41,7 @@ impl Default for Bounds {
             write_bytes: 16 << 20,
             reads: 64 << 10,
             query_bytes: 16 << 20,
+            read_window: u64::MAX,
             touches: 64 << 10,
             pool_bytes: 32 << 20,
         }
@@ -182,9 +185,9 @@ impl<'a> Cx<'a> {
         Cx { now, conn, serving, user: 0, link, pending }
     }
 
-    /// Whether the lane can accept another write or read. Check this before each frame that issues one.
+    /// Whether the lane can accept another write or read of this connection. Check this before each frame that issues one.
     pub fn admits(&self) -> bool {
-        self.pending.admits()
+        self.pending.admits_from(self.link)
     }
 
     /// Fires `Door::on_alarm` early, as soon as the lane admits requests again.
@@ -221,20 +224,21 @@ impl<'a> Cx<'a> {
     /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the answer.
     pub fn read(&mut self, realm: RealmId, level: Level, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let who = Who { conn: self.conn, token, since: self.now, level };
-        self.pending.read(realm, who, self.user, 0, query);
+        self.link.reads.on_read(self.pending.read(realm, who, self.user, 0, query));
     }
 
     /// Issues a local read that runs between the write with sequence number `write` and the lane's next write. With 0, it runs on
     /// the current state. The answer never shows a write that this lane issues later.
     pub fn read_after(&mut self, realm: RealmId, write: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let who = Who { conn: self.conn, token, since: self.now, level: Level::Local };
-        self.pending.read(realm, who, self.user, write, query);
+        self.link.reads.on_read(self.pending.read(realm, who, self.user, write, query));
     }
 
     /// Requests a membership change or a leadership transfer from the leader. The answer is `Answer::Changed`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
         let who = Who { conn: self.conn, token, since: self.now, level: Level::Linearizable };
         let tag = self.pending.ask(who);
+        self.link.reads.on_read(0);
         self.pending.changes.push((tag, change));
     }
 
@@ -392,6 +396,10 @@ impl PendingRequests {
         Some(who)
     }
 
+    pub fn admits_from(&self, link: &Link) -> bool {
+        self.admits() && link.reads.bytes() < self.bounds.read_window
+    }
+
     pub fn admits(&self) -> bool {
         self.waiting.len() < self.bounds.writes
             && self.waiting_bytes < self.bounds.write_bytes
@@ -432,7 +440,15 @@ impl PendingRequests {
         sequence
     }
 
-    fn read(&mut self, realm: RealmId, who: Who, user: u32, after: u64, query: impl FnOnce(&mut Vec<u8>)) {
+    /// Returns the bytes that the read holds.
+    fn read(
+        &mut self,
+        realm: RealmId,
+        who: Who,
+        user: u32,
+        after: u64,
+        query: impl FnOnce(&mut Vec<u8>),
+    ) -> usize {
         let tag = self.ask(who);
         let queries = match who.level {
             Level::Local => &mut self.local,
@@ -451,6 +467,7 @@ impl PendingRequests {
             after,
             user,
         });
+        bytes
     }
 
     fn ask(&mut self, who: Who) -> u64 {

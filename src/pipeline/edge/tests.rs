@@ -398,7 +398,7 @@ fn idle_connections_own_no_buffers() {
     w.deliver();
     assert_eq!(w.edge.connections.buffers(), 0);
     let place = connections::Connections::connection_bytes();
-    assert!(place <= 368, "a connection takes {place} bytes");
+    assert!(place <= 384, "a connection takes {place} bytes");
 }
 
 /// Operators must be able to list the most expensive of more connections than one turn visits, and to end one of them.

@@ -12,8 +12,9 @@ mod web;
 mod work;
 
 use quorate_base::ConnId;
+use quorate_doors::Standing;
 use quorate_doors::etcd::CALLS;
-use quorate_doors::{Bounds, Standing};
+use quorate_pipeline::account::{Account, DEFAULT_LIMIT};
 use quorate_pipeline::parcel::EdgeOut;
 use quorate_realms::Machine;
 use quorate_wire::client::{Grpc, Heard};
@@ -25,7 +26,7 @@ fn world() -> World {
 }
 
 pub(super) fn planned(plan: quorate_doors::etcd::Config) -> World {
-    let mut world = World::planned(Bounds::default(), Machine::new(), 1, 0, plan);
+    let mut world = World::planned(Account::new(DEFAULT_LIMIT, 1).bounds(), Machine::new(), 1, 0, plan);
     world
         .say(EdgeOut::Standing(Standing { level: quorate_doors::etcd::LEVEL, ..Standing::default() }.into()));
     world.say(EdgeOut::Serving(true));

@@ -3,6 +3,7 @@
 use quorate_base::ConnId;
 use quorate_doors::Bounds;
 use quorate_doors::native::wire::{self, Ask, Hello, Say};
+use quorate_pipeline::account::{Account, DEFAULT_LIMIT};
 use quorate_realms::kv::ops::{Group, History, Op, Put, Query, Range};
 
 use crate::world::World;
@@ -60,5 +61,24 @@ fn concurrent_lists_per_client_are_limited() {
     let asked = world.edge.counters().reads_pending.read();
     assert!((1..=4).contains(&asked), "{asked} at once");
     while world.turn() | world.apply() {}
+    assert_eq!(world.frames(conn).len(), 100);
+}
+
+#[test]
+fn pipelined_reads_of_a_large_value_wait_for_their_client() {
+    let mut world = World::new(Account::new(DEFAULT_LIMIT, 1).bounds());
+    let conn = client(&mut world, 1);
+    let put = Put { key: b"k".to_vec(), value: vec![0; 300_000], ..Put::default() };
+    say(&mut world, conn, Ask::Write, 1, &Op::Put(put).encode());
+    world.frames(conn);
+    let (get, mut frames) =
+        (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
+    (0..100).for_each(|request| wire::put_frame(&mut frames, Ask::ReadLocal as u8, request, &get));
+    world.net.stuck.push(conn);
+    world.bytes(conn, &frames);
+    world.settle();
+    assert!(world.edge.counters().unsent_bytes.read() < 5 << 20);
+    world.net.stuck.clear();
+    world.settle();
     assert_eq!(world.frames(conn).len(), 100);
 }

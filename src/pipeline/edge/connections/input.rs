@@ -141,13 +141,18 @@ impl Connections {
             }
             let Some(conn) = self.parked.pop_front() else { break };
             let Some(connection) = find(&mut self.slots, conn) else { continue };
-            if std::mem::take(&mut connection.is_parked) {
+            if !self.pending.admits_from(&connection.link) {
+                self.parked.push_back(conn);
+            } else if std::mem::take(&mut connection.is_parked) {
                 self.with(conn, |session, cx| doors.on_alarm(session, cx));
             } else if connection.held == Held::Permits {
                 self.feed(doors, conn, &[], net);
             }
         }
-        !self.parked.is_empty() && self.pending.admits()
+        let is_admitted = |conn: &ConnId| {
+            find(&mut self.slots, *conn).is_some_and(|connection| self.pending.admits_from(&connection.link))
+        };
+        self.pending.admits() && self.parked.iter().any(is_admitted)
     }
 }
 

@@ -105,6 +105,19 @@ impl Connections {
         by_address.into_values().map(|all| (all.iter().map(|(bytes, _)| bytes).sum(), all)).collect()
     }
 
+    pub(in crate::edge) fn end_read(
+        &mut self,
+        conn: ConnId,
+        tag: u64,
+        query_bytes: usize,
+        reply_bytes: usize,
+    ) {
+        self.memory.abandoned.set(tag as u32, false);
+        if let Some(connection) = find(&mut self.slots, conn) {
+            connection.link.reads.on_answer(query_bytes, reply_bytes);
+        }
+    }
+
     /// Marks the reads of closed connections, so that other clients do not wait for replies that nobody receives.
     pub(super) fn abandon_reads(&mut self) {
         if self.now < self.memory.search_at

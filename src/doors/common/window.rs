@@ -1,0 +1,41 @@
+//! One connection's share of the pending reads.
+//!
+//! A read of a few bytes can have a reply of a megabyte, and apply answers reads in order. A connection may therefore have only as
+//! many pending reads as fit a window of bytes, judging by its recent replies.
+
+/// The size assumed for the replies of a new connection.
+const FIRST_GUESS: u32 = 256 << 10;
+
+/// A byte of a query counts as this many bytes of a reply, so that one connection cannot use up the lane's `query_bytes`.
+const QUERY_WEIGHT: u64 = 4;
+
+#[derive(Debug)]
+pub struct ReadWindow {
+    reads: u32,
+    query_bytes: u32,
+    /// A moving average.
+    reply_bytes: u32,
+}
+
+impl Default for ReadWindow {
+    fn default() -> ReadWindow {
+        ReadWindow { reads: 0, query_bytes: 0, reply_bytes: FIRST_GUESS }
+    }
+}
+
+impl ReadWindow {
+    pub(crate) fn bytes(&self) -> u64 {
+        u64::from(self.reads) * u64::from(self.reply_bytes) + u64::from(self.query_bytes) * QUERY_WEIGHT
+    }
+
+    pub(crate) fn on_read(&mut self, query_bytes: usize) {
+        self.reads += 1;
+        self.query_bytes += query_bytes as u32;
+    }
+
+    pub fn on_answer(&mut self, query_bytes: usize, reply_bytes: usize) {
+        self.reads -= 1;
+        self.query_bytes -= query_bytes as u32;
+        self.reply_bytes = self.reply_bytes - self.reply_bytes / 8 + (reply_bytes / 8) as u32;
+    }
+}
