@@ -135,7 +135,7 @@ pub fn serve_with(
     for (lane, lanes) in ends.into_iter().enumerate() {
         let origin = Origin::new(me, lane as u8, boot);
         let mut edge = Edge::new(origin, account.bounds(), Limits::default(), doors.lane(origin), lanes);
-        edge.charge_to(account.clone());
+        edge.charge_to(account.clone(), lane);
         pages.push(sources::of_edge(lane, &edge));
         edge_counters.push(edge.counters());
         rosters.push(edge.roster());

@@ -129,8 +129,8 @@ impl Edge {
     }
 
     /// Charges this lane's clients to the account of the whole node. Until then the lane has an account of its own.
-    pub fn charge_to(&mut self, account: Arc<Account>) {
-        (self.connections.memory.account, self.connections.memory.lane) = (account, self.lane.into());
+    pub fn charge_to(&mut self, account: Arc<Account>, lane: usize) {
+        (self.connections.memory.account, self.connections.memory.lane) = (account, lane);
     }
 
     /// For `Apply::skip_reads`.

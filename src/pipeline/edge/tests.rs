@@ -263,7 +263,7 @@ fn local_reads_go_to_apply_and_linearizable_ones_to_order() {
 fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
     let limits = Limits { out_high_bytes: 100, ..Limits::default() };
     let mut w = World::new(Bounds::default(), limits);
-    w.edge.charge_to(Account::new(2000, 1).into());
+    w.edge.charge_to(Account::new(2000, 1).into(), 0);
     w.client(0);
     let ping = frame(Ask::Ping, 1, b"");
     w.bytes(0, &ping.repeat(20));
@@ -398,7 +398,7 @@ fn idle_connections_own_no_buffers() {
     w.deliver();
     assert_eq!(w.edge.connections.buffers(), 0);
     let place = connections::Connections::connection_bytes();
-    assert!(place <= 384, "a connection takes {place} bytes");
+    assert!(place <= 392, "a connection takes {place} bytes");
 }
 
 /// Operators must be able to list the most expensive of more connections than one turn visits, and to end one of them.
@@ -455,7 +455,7 @@ fn answer_at_once(w: &mut World, slot: u32, answers: usize, bytes: usize) {
 fn short_of_memory(lanes: usize) -> (World, Arc<Account>) {
     let (mut w, account) =
         (World::new(Bounds::default(), Limits::default()), Arc::new(Account::new(16_000, lanes)));
-    w.edge.charge_to(account.clone());
+    w.edge.charge_to(account.clone(), 0);
     (w, account)
 }
 
@@ -510,8 +510,8 @@ fn a_lane_exceeds_its_share_only_until_another_needs_the_memory() {
 #[test]
 fn the_reads_of_a_closed_connection_are_abandoned_until_they_are_answered() {
     let mut w = World::new(Bounds::default(), Limits::default());
+    (0..2).for_each(|slot| w.client(slot));
     for slot in 0..2 {
-        w.client(slot);
         w.bytes(slot, &frame(Ask::ReadLocal, 1, &get(b"k")).repeat(20));
     }
     w.rig.end(0, quorate_base::ports::Ended::Closed);

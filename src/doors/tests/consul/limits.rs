@@ -175,7 +175,7 @@ fn a_body_with_too_many_json_values_is_not_parsed() {
 #[test]
 fn parked_queries_are_charged_to_the_account() {
     let mut world = world();
-    world.edge.charge_to(quorate_pipeline::account::Account::new(1 << 20, 1).into());
+    world.edge.charge_to(quorate_pipeline::account::Account::new(1 << 20, 1).into(), 0);
     for slot in 1..=20 {
         let conn = connect(&mut world, slot);
         let head = format!("GET /v1/kv/{slot}?index=99 HTTP/1.1\r\nContent-Length: 100000\r\n\r\n");

@@ -166,7 +166,7 @@ fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
 /// `open` writes a call that holds more than 100 KB.
 fn check_charges(holder: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) {
     let (mut world, account) = (world(), Arc::new(Account::new(1 << 20, 1)));
-    world.edge.charge_to(account.clone());
+    world.edge.charge_to(account.clone(), 0);
     let held = || account.holders().find(|(name, _)| *name == holder).unwrap().1;
     let (mut client, mut out) = (Client::new(&mut world, 0), Vec::new());
     let stream = open(&mut client, &mut out);
