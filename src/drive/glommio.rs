@@ -66,9 +66,7 @@ struct Queue {
 impl Queue {
     fn push(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
-        if let Some(waker) = self.waker.borrow_mut().take() {
-            waker.wake();
-        }
+        self.waker.take().into_iter().for_each(Waker::wake);
     }
 }
 
@@ -511,9 +509,7 @@ impl Net for Executor {
     }
 
     fn abort(&mut self, conn: ConnId) {
-        if let Some(talk) = self.find(conn) {
-            talk.shutdown(libc::SHUT_RDWR);
-        }
+        self.find(conn).into_iter().for_each(|talk| talk.shutdown(libc::SHUT_RDWR));
         self.close(conn);
     }
 
