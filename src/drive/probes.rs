@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -70,11 +71,28 @@ enum Line {
 struct Interrupter {
     cancel: Option<Cancel>,
     socket: Option<Arc<OwnedFd>>,
+    /// Dropping it ends the thread of `shut_down_at`.
+    timer: Option<mpsc::Sender<()>>,
 }
 
 impl Interrupter {
     fn is_cancelled(&self) -> bool {
         self.cancel.as_ref().is_some_and(Cancel::is_cancelled)
+    }
+
+    /// TLS reads many times for one record, so a target that sends it slowly would never reach the socket's timeout.
+    fn shut_down_at(&mut self, end: Instant) -> std::io::Result<()> {
+        let Some(socket) = self.socket.clone() else { return Ok(()) };
+        let (timer, stopped) = mpsc::channel();
+        self.timer = Some(timer);
+        let wait = move || {
+            if stopped.recv_timeout(end.saturating_duration_since(Instant::now()))
+                == Err(RecvTimeoutError::Timeout)
+            {
+                let _ = net::shutdown(socket, Shutdown::Both);
+            }
+        };
+        std::thread::Builder::new().name("probe-timer".into()).stack_size(STACK).spawn(wait).map(drop)
     }
 
     fn watch(&mut self, socket: impl AsFd) -> std::io::Result<()> {
@@ -88,7 +106,7 @@ impl Interrupter {
 }
 
 fn carry_out(Probe { mut talk, timeout, reach, cancel, done }: Probe) {
-    let mut interrupter = Interrupter { cancel, socket: None };
+    let mut interrupter = Interrupter { cancel, socket: None, timer: None };
     let mut end = Instant::now() + Duration::from_nanos(timeout.0);
     let (mut line, mut step, mut buffer) = (Line::None, talk.go_on(Event::Begins), vec![0; 16 << 10]);
     while !interrupter.is_cancelled() {
@@ -157,6 +175,8 @@ fn connect(
     interrupter: &mut Interrupter,
 ) -> Result<Line, (String, bool)> {
     let Place { host, port, is_udp, tls } = place;
+    // The socket's own timeout comes first, because it gives a better message.
+    let latest = Instant::now() + left + Duration::from_millis(500);
     let found = (&host[..], *port).to_socket_addrs();
     let all: Vec<SocketAddr> =
         found.map_err(|why| (format!("dial tcp: lookup {host}: {why}"), false))?.collect();
@@ -172,8 +192,12 @@ fn connect(
         }
         let connected = match is_udp {
             true => datagrams(to, interrupter).map(Line::Datagrams),
-            false => stream(to, left, interrupter)
-                .and_then(|stream| Ok(Line::Stream(Box::new(secured(stream, host, tls.as_ref())?)))),
+            false => stream(to, left, interrupter).and_then(|stream| {
+                if tls.is_some() {
+                    interrupter.shut_down_at(latest)?;
+                }
+                Ok(Line::Stream(Box::new(secured(stream, host, tls.as_ref())?)))
+            }),
         };
         match connected {
             Ok(line) => return Ok(line),
@@ -297,7 +321,6 @@ fn run(
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
-    use std::sync::mpsc::{self, RecvTimeoutError};
 
     use quorate_base::Nanos;
     use quorate_doors::probe::{CancelGuard, Talk};
@@ -314,6 +337,33 @@ mod tests {
                 other => Step::Done("", format!("{other:?}")),
             }
         }
+    }
+
+    #[test]
+    fn a_slow_tls_record_does_not_extend_the_timeout() {
+        let (listener, guard) = (TcpListener::bind("127.0.0.1:0").unwrap(), CancelGuard::default());
+        let (port, tls) =
+            (listener.local_addr().unwrap().port(), Some(Tls { trusts_all: true, ..Tls::default() }));
+        let talk = Box::new(Waits(Some(Step::Connect(Place {
+            host: "127.0.0.1".into(),
+            port,
+            is_udp: false,
+            tls,
+        }))));
+        let reach = Reach { is_local: true, ..Reach::default() };
+        start(Probe {
+            talk,
+            timeout: Nanos(1_000_000_000),
+            reach,
+            cancel: Some(guard.cancel()),
+            done: Box::new(|_, _| {}),
+        });
+        let (mut target, _) = listener.accept().unwrap();
+        let is_closed = [22, 3, 3, 16, 0].into_iter().chain([0; 1000]).any(|byte| {
+            std::thread::sleep(Duration::from_millis(20));
+            target.write_all(&[byte]).is_err()
+        });
+        assert!(is_closed);
     }
 
     #[test]
