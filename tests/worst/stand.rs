@@ -10,6 +10,7 @@ use quorate_doors::native::wire::{self, Ask, Hello};
 use quorate_doors::{Doors, native, zk};
 use quorate_journal::parcel::Base;
 use quorate_journal::{Builder, flag};
+use quorate_pipeline::account::Account;
 use quorate_pipeline::apply::{Apply, ApplyLanes};
 use quorate_pipeline::edge::rig::{Rig, Wire, conn};
 use quorate_pipeline::edge::{Edge, Limits};
@@ -67,7 +68,8 @@ impl Stand {
             zk: Some(zk::Zk::new(origin, config.into(), zk::Board::new(1).into())),
             ..Doors::default()
         };
-        let rig = Rig::new(origin, Default::default(), Limits::default(), doors, 64);
+        let mut rig = Rig::new(origin, Default::default(), Limits::default(), doors, 64);
+        rig.edge.charge_to(Account::new(1 << 30, 1).into(), 0);
         let Rig { edge, net, order: from_edge, apply: reads, from_order: to_edge, from_apply, .. } = rig;
         let (to_apply, apply_in) = lane(256);
         let (apply_out, news) = lane(1024);
