@@ -302,7 +302,10 @@ pub struct CheckParts {
 
 impl CheckParts {
     pub fn read(object: &Map<String, Value>, by: Registrant) -> Result<CheckParts, Refused> {
-        let definition = Definition::of_catalog(object).registered_by(by);
+        let definition = Definition::of_catalog(object);
+        // Only the agent's routes check the permission to run a script.
+        let is_local = by.is_local && definition.kind != "script";
+        let definition = definition.registered_by(Registrant { is_local, ..by });
         let mut object = object.clone();
         if shapes::text(&object, "Type").is_ok_and(str::is_empty) {
             object.insert("Type".into(), definition.kind.into());

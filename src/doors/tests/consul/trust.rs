@@ -98,6 +98,16 @@ fn without_acls_scripts_and_leave_need_the_admin_token() {
 }
 
 #[test]
+fn a_script_that_is_registered_through_the_catalog_never_runs() {
+    let mut world = guarded(Config { scripts: true, ..config() });
+    let conn = connect(&mut world, 1);
+    let check = json!({ "Name": "x", "Definition": { "Args": ["true"], "Interval": "1s" } });
+    let body = json!({ "Node": "node-1", "SkipNodeUpdate": true, "Check": check });
+    assert_eq!(ask(&mut world, conn, "", "PUT /v1/catalog/register", &body.to_string()).0, 200);
+    assert!(wait(&mut world, conn, 2).is_empty());
+}
+
+#[test]
 fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     let (mut world, conn) = with_tenant(config());
     let register = |world: &mut World, token: &str, nth: u32| {
