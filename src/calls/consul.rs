@@ -39,7 +39,7 @@ impl RandomClient for Consul {
         // The table has the most used routes first, and the smaller of two draws prefers them.
         let count = ROUTES.len() as u64;
         let nth = rng.below(count).min(rng.below(2 * count));
-        let Route { method, path, .. } = ROUTES[nth as usize];
+        let Route { method, path, .. } = ROUTES[words.call.unwrap_or(nth as usize)];
         // A route without a form borrows a random one.
         let other = rng.pick(FORMS);
         let form = FORMS.iter().find(|form| path["/v1/".len()..].starts_with(form.prefix)).unwrap_or(other);
@@ -59,6 +59,9 @@ impl RandomClient for Consul {
         if !self.account.secret.is_empty() {
             let header = rng.pick(&["X-Consul-Token:", "Authorization: Bearer"]);
             let _ = write!(out, "{header} {}\r\n", self.account.secret);
+        }
+        if words.is_compressed {
+            out.extend_from_slice(b"Accept-Encoding: gzip\r\n");
         }
         let _ = write!(out, "Content-Length: {}\r\n\r\n{body}", body.len());
         format!("{method} {path}")
@@ -86,7 +89,7 @@ fn parameters(method: &str, form: &Form, rng: &mut Rng, words: &Words) -> Vec<St
     if !form.parameters.is_empty() {
         all = words.list(rng, 2, |rng, words| draw(form.parameters, rng, words));
     }
-    if method == "GET" && rng.chance(0.3) {
+    if rng.chance(0.3) {
         all.push(draw(COMMON, rng, words));
     }
     if method == "GET" && rng.chance(0.1) {

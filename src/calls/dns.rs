@@ -33,7 +33,7 @@ impl RandomClient for Dns {
     }
 
     fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let kind = rng.pick(&self.names()).clone();
+        let kind = words.pick_call(rng, &self.names()).clone();
         let has_edns = rng.chance(0.5);
         self.id = self.id.wrapping_add(1);
         let mut message = [self.id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();

@@ -7,11 +7,14 @@ use quorate_base::Rng;
 use quorate_doors::etcd::calls::{METHODS, Method};
 use quorate_doors::etcd::schema;
 use quorate_wire::client::{self, Heard};
+use quorate_wire::gzip::{Gzip, Press};
+use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_head};
 use quorate_wire::json::{self, Field, Kind, Message};
 use quorate_wire::protobuf::{put_field, put_whole_number, within};
 use serde_json::{Value, json};
 
+use crate::http2::put_frames;
 use crate::responses::{Responses, escaped, request};
 use crate::{Account, Answers, RandomClient, Words};
 
@@ -72,7 +75,9 @@ impl Draw<'_> {
                     continue;
                 }
                 // Without a hash the server computes one, which would take most of a search's time.
-                _ if field.name == "hashedPassword" => self.rng.chance(0.97).into(),
+                _ if field.name == "hashedPassword" && !self.words.is_hashing_fast => {
+                    self.rng.chance(0.97).into()
+                }
                 // Requests with many options are rarely valid.
                 _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
                 _ if field.number == 2 => self.rng.chance(0.7).into(),
@@ -137,12 +142,48 @@ pub struct Grpc {
     pending: BTreeSet<u32>,
     /// The latest call, if it has not ended.
     latest: Option<u32>,
+    press: Press,
+    /// The last message that was compressed, and the result.
+    compressed: Option<(Vec<u8>, Vec<u8>)>,
     answers: Answers,
 }
 
 impl Grpc {
     pub fn new(account: Account) -> Grpc {
         Grpc { account, ..Grpc::default() }
+    }
+
+    /// Starts a call, and returns its stream.
+    fn begin(&mut self, path: &str, words: &Words, out: &mut Vec<u8>) -> u32 {
+        let mut headers = Vec::new();
+        let stream = self.wire.begin(&mut headers, path);
+        if words.is_compressed {
+            hpack::put(&mut headers, (0, b"grpc-encoding"), b"gzip");
+        }
+        put_frames(
+            out,
+            &headers[frame::HEAD..],
+            [frame::HEADERS, frame::CONTINUATION],
+            frame::END_HEADERS,
+            stream,
+        );
+        stream
+    }
+
+    /// Returns a message with its prefix.
+    fn encode(&mut self, message: Vec<u8>, words: &Words) -> Vec<u8> {
+        let mut body = &message;
+        if words.is_compressed {
+            self.compressed.take_if(|(plain, _)| *plain != message);
+            let (_, compressed) = self.compressed.get_or_insert_with(|| {
+                let mut compressed = Vec::new();
+                Gzip::default().put(&mut self.press, &message, true, &mut compressed);
+                (message.clone(), compressed)
+            });
+            body = compressed;
+        }
+        let length = body.len() as u32 + u32::from(words.is_unfinished);
+        [&[words.is_compressed.into()][..], &length.to_be_bytes(), body].concat()
     }
 
     fn count(&mut self, stream: u32, is_accepted: bool) {
@@ -175,12 +216,14 @@ impl RandomClient for Grpc {
             put_head(out, 4, frame::RST_STREAM, 0, stream);
             out.extend_from_slice(&CANCEL.to_be_bytes());
         }
-        let &(method, service, name) = rng.pick(METHODS);
+        let &(method, service, name) = words.pick_call(rng, METHODS);
         self.wire.timeout =
             if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
-        let stream = self.wire.begin(out, &format!("/{service}/{name}"));
+        let stream = self.begin(&format!("/{service}/{name}"), words, out);
+        let flags = if method.is_stream() || words.is_unfinished { 0 } else { frame::END_STREAM };
         let mut send = |rng: &mut Rng, words: &Words| {
-            self.wire.say(out, stream, &message(layout_of(method), rng, words), !method.is_stream());
+            let content = self.encode(message(layout_of(method), rng, words), words);
+            put_frames(out, &content, [frame::DATA; 2], flags, stream);
         };
         send(rng, words);
         if method.is_stream() {
@@ -264,12 +307,12 @@ impl RandomClient for Gateway {
     }
 
     fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        if rng.chance(0.2) {
-            let page = *rng.pick(PAGES);
+        if words.call.map_or_else(|| rng.chance(0.2), |nth| nth >= schema::PATHS.len()) {
+            let page = words.call.map_or_else(|| *rng.pick(PAGES), |nth| PAGES[nth - schema::PATHS.len()]);
             out.extend_from_slice(self.page(page, rng, words).as_bytes());
             return page.into();
         }
-        let path = format!("/v3/{}", rng.pick(schema::PATHS));
+        let path = format!("/v3/{}", words.pick_call(rng, schema::PATHS));
         let (_, layout, _) = schema::call(&path).expect("the path is from the gateway's table");
         let body = json::write(layout, &message(layout, rng, words));
         out.extend_from_slice(request("POST", &path, &self.authorization, &body).as_bytes());

@@ -55,7 +55,7 @@ impl RandomClient for Frames {
     }
 
     fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let name = *rng.pick(&NAMES);
+        let name = *words.pick_call(rng, &NAMES);
         self.sent += 1;
         // The oldest stream, the newest one, or each in turn.
         let count = self.opened.max(1);
@@ -98,7 +98,7 @@ impl RandomClient for Frames {
 }
 
 /// Splits content into frames. `kinds` are the types of the first frame and of the others; only the last frame has the flags.
-fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
+pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
     let count = content.len().div_ceil(frame::SIZE_MAX);
     for (nth, part) in content.chunks(frame::SIZE_MAX).enumerate() {
         put_head(out, part.len(), kinds[nth.min(1)], if nth + 1 == count { flags } else { 0 }, stream);

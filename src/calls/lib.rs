@@ -23,11 +23,26 @@ pub struct Words {
     pub texts: Vec<Vec<u8>>,
     /// Leases, sessions, members and revisions.
     pub numbers: Vec<u64>,
+    /// The position of the call among `RandomClient::names`. With `None`, the call is random.
+    pub call: Option<usize>,
+    /// Whether the server hashes passwords quickly, so that requests need not avoid it.
+    pub is_hashing_fast: bool,
     /// The length of long lists. With 0, all lists are short.
     pub width: usize,
+    /// The number of levels of values that can be nested freely.
+    pub depth: usize,
+    /// Whether to compress requests or to ask for compressed responses, where the protocol can.
+    pub is_compressed: bool,
+    /// Whether gRPC messages lack their last byte.
+    pub is_unfinished: bool,
 }
 
 impl Words {
+    /// Picks from a table in the order of `RandomClient::names`.
+    fn pick_call<'a, T>(&self, rng: &mut Rng, table: &'a [T]) -> &'a T {
+        self.call.map_or_else(|| rng.pick(table), |nth| &table[nth])
+    }
+
     pub fn text(&self, rng: &mut Rng) -> &[u8] {
         if self.texts.is_empty() { b"" } else { rng.pick::<Vec<u8>>(&self.texts) }
     }
@@ -37,6 +52,7 @@ impl Words {
     }
 
     /// Draws up to `most` elements. With a width, half of the lists instead repeat one element that often, with advancing counters.
+    /// The last element of such a list may differ.
     pub fn list<T>(&self, rng: &mut Rng, most: u64, mut draw: impl FnMut(&mut Rng, &Words) -> T) -> Vec<T> {
         // The fork keeps all later draws independent of the width.
         let mut rng = rng.fork();
@@ -44,7 +60,12 @@ impl Words {
         if !is_long || self.width == 0 {
             return (0..count).map(|_| draw(&mut rng, self)).collect();
         }
-        (0..self.width).map(|nth| draw(&mut rng.clone(), &Words { width: 0, ..self.advanced(nth) })).collect()
+        let mut other = (count > 1).then(|| rng.fork());
+        let element = |nth| {
+            let mut rng = other.take_if(|_| nth + 1 == self.width).unwrap_or_else(|| rng.clone());
+            draw(&mut rng, &Words { width: 0, ..self.advanced(nth) })
+        };
+        (0..self.width).map(element).collect()
     }
 
     /// Returns these words with every counter increased.
@@ -58,7 +79,7 @@ impl Words {
         Words {
             texts: self.texts.iter().map(|old| text(old).unwrap_or_else(|| old.clone())).collect(),
             numbers: self.numbers.iter().map(|&old| advance(old).unwrap_or(old)).collect(),
-            width: self.width,
+            ..*self
         }
     }
 }

@@ -73,7 +73,7 @@ impl RandomClient for Native {
 
     fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
         let weighted: Vec<Ask> = kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind = *rng.pick(&weighted);
+        let kind = words.call.and_then(|nth| kinds().nth(nth)).unwrap_or_else(|| *rng.pick(&weighted));
         let request = self.next_request(kind);
         let body = match kind {
             Ask::Hello => Hello { session: words.number(rng), ttl_ms: 0, seen: 0 }.encode().to_vec(),

@@ -52,10 +52,10 @@ impl RandomClient for Zk {
     }
 
     fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let (mut code, mut name) = *rng.pick(op::ALL);
+        let (mut code, mut name) = *words.pick_call(rng, op::ALL);
         // These operations end the connection, so they are drawn less often.
         if code < 0 || matches!(code, op::CHECK | op::DELETE_CONTAINER | op::SASL) {
-            (code, name) = *rng.pick(op::ALL);
+            (code, name) = *words.pick_call(rng, op::ALL);
         }
         self.xid += 1;
         framed(out, |out| {
@@ -106,7 +106,7 @@ fn put_record(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
         op::MULTI => {
             let mut codes =
                 vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
-            codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.3)));
+            codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.7)));
             put_multi(&codes, rng, words, out);
         }
         op::MULTI_READ => {
@@ -162,7 +162,10 @@ fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
             }
         }
         op::DELETE | op::CHECK | op::CHECK_NOT_EXISTS | op::TRY_REMOVE => out.put_i32(version),
-        op::REMOVE_RECURSIVE | op::LIST_RECURSIVE => out.put_i32(*rng.pick(&[1, 3, 100, -1])),
+        op::REMOVE_RECURSIVE | op::LIST_RECURSIVE => {
+            let any = words.number(rng) as i32;
+            out.put_i32(*rng.pick(&[1, 100, -1, i32::MAX, any]));
+        }
         op::CHECK_STAT => {
             out.put_i32(version);
             out.extend([0xff; 56]);

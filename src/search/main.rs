@@ -11,9 +11,12 @@ use std::process::ExitCode;
 use clap::Parser;
 use quorate_base::planted::{self, Bug};
 
+#[global_allocator]
+static ALLOCATOR: quorate_harness::heap::Counting = quorate_harness::heap::Counting;
+
 #[derive(Parser)]
 enum Command {
-    /// Look for requests that occupy a stage for too long
+    /// Look for requests that stop a node, or take too much time or memory
     Cost(cost::Args),
     /// Simulate live moves from etcd, and back, under faults
     Move(moves::Args),

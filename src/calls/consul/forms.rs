@@ -19,7 +19,7 @@ const fn form(
     Form { prefix, argument, parameters, body }
 }
 
-/// Parameters of every read.
+/// Parameters of every route.
 pub const COMMON: Parameters = &[("stale", ""), ("consistent", ""), ("cached", ""), ("pretty", "")];
 
 const KV: Parameters = &[
@@ -101,7 +101,8 @@ pub const FORMS: &[Form] = &[
 pub const BODIES: &str = r##"{
     "meta": {"*": "<word>"},
     "node": {"Node": "<word>", "Address": "127.0.0.2", "Meta?": "@meta", "TaggedAddresses?": "@meta"},
-    "service": {"Service": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80, "Address?": "<word>"},
+    "service": {"Service": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80, "Address?": "<word>",
+        "Proxy?": {"Config": "%"}},
     "check": {"Node?": "<word>", "CheckID": "<word>", "Name": "<word>", "Status": "<status>", "Output?": "<word>",
         "ServiceID?": "<word>"},
     "registration": {"Node": "<word>", "Address": "127.0.0.2", "NodeMeta?": "@meta", "Service": "@service", "Checks?": ["@check"],
@@ -115,13 +116,13 @@ pub const BODIES: &str = r##"{
     "probe": {"Name": "<word>", "ServiceID?": "<word>", "HTTP": "http://127.0.0.1:1/", "Interval": "<span>",
         "Header?": {"*": ["<word>"]}},
     "alias": {"Name": "<word>", "AliasService": "<word>", "AliasNode?": "<word>"},
-    "local": {"Name": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80,
+    "local": {"Name": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta", "Port": 80, "Proxy?": {"Config": "%"},
         "Checks?": ["@ttl|@ttl|@probe|@alias"]},
     "secret": {"Token": "<id>"},
     "query": {"Name": "<word>|<word>|", "Session?": "|<id>", "Token?": "<id>", "DNS?": {"TTL": "<span>"},
         "Template?": {"Type": "name_prefix_match", "Regexp": "<pattern>", "RemoveEmptyTags?": true},
-        "Service": {"Service": "<word>|<word>|${name.full}", "Tags?": ["<word>|!<word>|${match(0)}"], "Near?": "_agent|<word>",
-            "OnlyPassing?": true, "IgnoreCheckIDs?": ["<word>"], "ServiceMeta?": "@meta"}},
+        "Service": {"Service": "<word>|<word>|<template>", "Tags?": ["<word>|!<word>|<template>"], "Near?": "_agent|<word>",
+            "OnlyPassing?": true, "IgnoreCheckIDs?": ["<word>"], "ServiceMeta?": "@meta", "Failover?": {"Targets": "%"}}},
     "coordinate": {"Node": "<word>", "Segment?": "<word>",
         "Coord": {"Vec": [0.1, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.001}},
     "autopilot": {"CleanupDeadServers": false, "MaxTrailingLogs?": "#"},

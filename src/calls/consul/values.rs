@@ -1,7 +1,8 @@
 //! Fills the templates of `forms` with random values.
 //!
-//! In a text, `|` separates alternatives, `<kind>` is a placeholder, `@name` refers to a body, and `#` is a JSON number. In a body,
-//! a field that ends with `?` is optional, the field `*` makes a map, and an array with one element makes a list.
+//! In a text, `|` separates alternatives, `<kind>` is a placeholder, `@name` refers to a body, `#` is a JSON number, and `%` is
+//! nested JSON. In a body, a field that ends with `?` is optional, the field `*` makes a map, and an array with one element makes
+//! a list.
 
 use std::sync::LazyLock;
 
@@ -20,6 +21,10 @@ const BUILT_IN_ID: &str = "00000000-0000-0000-0000-000000000001";
 pub fn value(template: &str, rng: &mut Rng, words: &Words) -> Value {
     match alternative(template, rng) {
         "#" => words.number(rng).into(),
+        "%" => {
+            let list = words.list(rng, 2, |rng, words| value("#|<word>", rng, words)).into();
+            (0..words.depth).fold(list, |inner, _| Map::from_iter([("a".to_owned(), inner)]).into())
+        }
         name if name.starts_with('@') => fill(BODIES.get(&name[1..]).expect("a known body"), rng, words),
         template => text(template, rng, words).into(),
     }
@@ -83,6 +88,9 @@ fn placeholder(kind: &str, rng: &mut Rng, words: &Words) -> String {
         "filter" => return several("<test>", alternative(" or | and ", rng), rng),
         "pattern" => return several("<atom><repeat>", *rng.pick(&["", "|"]), rng),
         "rules" => return several("<rule>", "\n", rng),
+        "template" => {
+            return several("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
+        }
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::fixture::{Protocol, TOKEN};
-use super::recording::{Event, Recording};
+use quorate_harness::fixture::TOKEN;
+use quorate_harness::{Event, Protocol};
+
+use super::recording::Recording;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cost/corpus");
 
@@ -28,7 +30,9 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
         let mut connections = BTreeMap::new();
         for event in read(&path).expect("the corpus is valid").events {
             match event {
-                Event::Connect { slot, protocol } => drop(connections.insert(slot, (protocol, Vec::new()))),
+                Event::Connect { slot, protocol, .. } => {
+                    drop(connections.insert(slot, (protocol, Vec::new())))
+                }
                 Event::Bytes { slot, bytes } => {
                     connections.entry(slot).and_modify(|(_, all)| all.extend(bytes));
                 }

@@ -1,21 +1,30 @@
-//! Executes steps against a fresh node, records the network events, and measures each step.
+//! Executes steps against a node, and measures each step.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
 use std::time::Duration;
 
 use quorate_base::{Rng, work};
 use quorate_calls::RandomClient;
+use quorate_harness::fixture::{CATALOG, MEMORY, consul_put};
+use quorate_harness::{Event, Node, Protocol, Turn, cpu_time};
+use serde::{Deserialize, Serialize};
 
-use super::fixture::{CATALOG, Protocol, TOKEN};
-use super::node::{Node, Turn};
+use super::child::{Report, Reporter};
+use super::finding::{Rule, needs_permission};
 use super::program::{Call, Step};
-use super::recording::{Event, Recording};
+use super::recording;
 
-/// The limits of one step: bytes sent, and new connections (the default limit for one address).
-const STEP_BYTES: usize = 2 << 20;
+/// The new connections of one step: the default limit for one address.
 const CONNECTIONS_MAX: usize = 1000;
-/// An execution ends when its turns have taken this long in total.
-const BUDGET: Duration = Duration::from_millis(400);
+/// The node runs whenever this many bytes wait.
+const QUEUE_BYTES: usize = 2 << 20;
+/// An execution ends after this much time. Each byte that the node has allocated extends it by `NANOS_PER_BYTE_HELD`.
+pub const BUDGET: Duration = Duration::from_millis(300);
+const NANOS_PER_BYTE_HELD: u64 = 8;
+/// An execution also ends when it has logged this much, because this node cannot move its state to disk.
+const STATE_MAX: usize = MEMORY / 8;
 
 /// How an execution judges its turns.
 #[derive(Clone, Copy)]
@@ -27,162 +36,251 @@ pub struct Meter {
 
 impl Meter {
     fn time(self, turn: &Turn) -> Duration {
-        if self.is_repeatable { nominal_time(turn.work + 16 * work::CALL) * 10 } else { turn.cpu }
+        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL) * 10 } else { turn.cpu }
     }
 }
 
 /// The time that an amount of work should take in an optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
-    Duration::from_micros(500).mul_f64(amount as f64 / work::TURN as f64)
+    Duration::from_nanos((amount * 500_000 / work::TURN) as u64)
 }
 
 /// The measurements of one step.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cost {
     pub name: String,
+    /// The longest turn and the sum of all turns, according to the meter.
     pub longest: Duration,
     pub total: Duration,
+    /// The most CPU time of one turn, and a description of that turn.
+    pub slowest: (Duration, String),
+    /// Also includes the time for generating the requests.
+    pub spent: Duration,
+    /// The time of the apply stage for writes that left the size of the state unchanged.
+    pub wasted: Duration,
     pub work: usize,
+    pub requests: usize,
+    pub lacks_permission: bool,
     pub sent: usize,
     pub received: usize,
+    pub logged: usize,
+    /// The bytes that the node had allocated before the step, and at most during it.
+    pub allocated: usize,
+    pub peak: usize,
     /// The bytes of state before the step, and the records that the step added.
     pub stored: u64,
     pub added: u64,
     /// The requests that got no response although their connection is still open.
     pub pending: usize,
-    /// The beginning of the first request.
-    pub sample: Vec<u8>,
 }
 
-pub struct Execution {
-    pub node: Node,
-    pub recording: Recording,
-    pub spent: Duration,
-    /// Whether a turn has exceeded the limit, which ends the execution.
-    pub is_over_limit: bool,
+impl Cost {
+    pub fn growth(&self) -> usize {
+        self.peak.saturating_sub(self.allocated)
+    }
+}
+
+impl fmt::Display for Cost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Cost { requests, sent, received, logged, peak, total, slowest: (_, turn), .. } = self;
+        write!(
+            f,
+            "{requests} requests; bytes: {sent} sent, {received} received, {logged} logged, {peak} at the peak; "
+        )?;
+        write!(f, "{total:.1?} in all; {turn}")
+    }
+}
+
+pub struct Execution<'a> {
+    node: &'a mut Node,
+    is_guarded: bool,
     meter: Meter,
-    /// The connection that each protocol's next call uses.
-    clients: BTreeMap<Protocol, (u32, Box<dyn RandomClient>)>,
+    reporter: &'a Reporter,
+    recording: Option<&'a File>,
+    /// The time of all turns, and of generating the requests.
+    pub spent: Duration,
+    /// The rule that the last step has broken.
+    pub broken: Option<Rule>,
+    has_ended: bool,
+    /// The cost of the current step, and its slowest turn.
+    cost: Cost,
+    slowest: Turn,
+    /// The bytes that earlier steps have logged.
+    logged: usize,
+    /// The connection that the next call uses, by protocol and by whether a stranger calls.
+    clients: BTreeMap<(Protocol, bool), (u32, Box<dyn RandomClient>)>,
     slots: u32,
     /// The first and the latest id that Consul has returned for a new object.
     ids: Vec<Vec<u8>>,
 }
 
-impl Execution {
-    pub fn new(protocol: Protocol, is_guarded: bool, meter: Meter) -> Execution {
-        let mut execution = Execution {
-            node: Node::new(is_guarded),
-            recording: Recording { is_guarded, events: Vec::new() },
-            spent: Duration::ZERO,
-            is_over_limit: false,
+impl<'a> Execution<'a> {
+    pub fn new(
+        node: &'a mut Node,
+        is_guarded: bool,
+        meter: Meter,
+        reporter: &'a Reporter,
+        recording: Option<&'a File>,
+    ) -> Self {
+        let (spent, broken, has_ended, cost, slowest, logged, clients, slots, ids) = Default::default();
+        Execution {
+            node,
+            is_guarded,
             meter,
-            clients: BTreeMap::new(),
-            slots: 0,
-            ids: Vec::new(),
-        };
-        if protocol.writer() == Protocol::Consul {
-            let (slot, _) = execution.connect(Protocol::Consul);
-            for (path, body) in CATALOG {
-                let headers = format!("X-Consul-Token: {TOKEN}\r\nContent-Length: {}", body.len());
-                execution.send(slot, format!("PUT /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").into());
-            }
-            execution.play(Event::Run { millis: 0 });
-            execution.note_id(slot);
+            reporter,
+            recording,
+            spent,
+            broken,
+            has_ended,
+            cost,
+            slowest,
+            logged,
+            clients,
+            slots,
+            ids,
         }
-        execution
+    }
+
+    pub fn fill_catalog(&mut self) {
+        let (slot, _) = self.connect(Protocol::Consul, false);
+        self.send(slot, CATALOG.map(|(path, body)| consul_put(path, body)).concat());
+        self.note_id(slot);
     }
 
     pub fn has_ended(&self) -> bool {
-        self.is_over_limit || self.spent > BUDGET
+        self.has_ended
     }
 
     pub fn step(&mut self, step: &Step) -> Cost {
         let (records, stored) = self.node.stored();
-        let mut cost = Cost { stored, ..Cost::default() };
-        let (first, received) = (self.node.turns.len(), self.node.output_bytes);
+        self.cost = Cost { stored, allocated: self.node.allocated(), ..Cost::default() };
+        self.slowest = Turn::default();
+        let spent = self.spent;
         match step {
-            Step::Call(call) => self.call(call, &mut cost),
+            Step::Call(call) => self.call(step, call),
             Step::Wait { millis } => {
-                cost.name = "wait".into();
+                self.begin(step, "wait".into(), &[]);
                 self.play(Event::Run { millis: *millis });
             }
             Step::Close => {
-                cost.name = "close".into();
+                self.begin(step, "close".into(), &[]);
                 let open: Vec<u32> = (0..self.slots).filter(|slot| self.node.is_open(*slot)).collect();
                 open.into_iter().for_each(|slot| self.play(Event::Close { slot }));
                 self.play(Event::Run { millis: 0 });
             }
         }
-        for turn in &self.node.turns[first..] {
-            cost.longest = cost.longest.max(self.meter.time(turn));
-            cost.total += self.meter.time(turn);
-            cost.work += turn.work;
-        }
-        cost.received = self.node.output_bytes - received;
-        cost.added = self.node.stored().0.saturating_sub(records);
         self.node.output.clear();
+        let mut cost = std::mem::take(&mut self.cost);
+        cost.spent = self.spent - spent;
+        if self.node.has_backlog() || self.node.stored() != (records, stored) {
+            cost.wasted = Duration::ZERO;
+        }
+        cost.added = self.node.stored().0.saturating_sub(records);
+        cost.slowest = (self.slowest.cpu, self.slowest.to_string());
+        // Counted work only guides a repeatable search. The parent judges the turns by their CPU time.
+        let applies =
+            |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
+        self.broken =
+            Rule::ALL.into_iter().find(|rule| applies(*rule) && rule.load(&cost, self.meter.limit) > 1.0);
+        self.has_ended |= self.broken.is_some();
+        self.logged += cost.logged;
+        self.reporter.send(&Report::Ended(cost.clone()));
         cost
     }
 
-    fn call(&mut self, call: &Call, cost: &mut Cost) {
-        let (protocol, mut words) = (call.protocol, call.words());
-        if protocol == Protocol::Consul {
-            words.texts.extend(self.ids.iter().cloned());
-        }
-        let known = self.clients.remove(&protocol).filter(|(slot, _)| self.node.is_open(*slot));
-        let (mut slot, mut client) = known.unwrap_or_else(|| self.connect(protocol));
-        let (mut events, mut pipelined) = (Vec::new(), Vec::new());
+    fn begin(&mut self, step: &Step, name: String, request: &[u8]) {
+        let printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
+        self.reporter.send(&Report::Begun(
+            step.clone(),
+            name.clone(),
+            request.iter().take(240).map(printable).collect(),
+        ));
+        self.cost.name = name;
+    }
+
+    fn call(&mut self, step: &Step, call: &Call) {
+        let Call { protocol, is_stranger, .. } = *call;
+        let words = call.words(if protocol == Protocol::Consul { &self.ids } else { &[] });
+        let known =
+            self.clients.remove(&(protocol, is_stranger)).filter(|(slot, _)| self.node.is_open(*slot));
+        let (mut slot, mut client) = known.unwrap_or_else(|| self.connect(protocol, is_stranger));
+        let (mut events, mut pipelined, mut queued) = (Vec::new(), Vec::new(), 0);
         let times = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
+        let text_bytes: usize = words.texts.iter().map(Vec::len).sum();
+        let mut greetings = self.cost.received;
         for nth in 0..times {
             if call.is_spread && protocol != Protocol::Dns {
-                (slot, client) = self.connect(protocol);
+                let before = self.cost.received;
+                (slot, client) = self.connect(protocol, is_stranger);
+                greetings += self.cost.received - before;
             }
-            let mut bytes = Vec::new();
+            let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
             let name =
-                client.call(&mut Rng::new(call.seed), &words.advanced(nth * call.width.max(1)), &mut bytes);
-            if nth == 0 {
-                (cost.name, cost.sample) = (name, bytes[..bytes.len().min(200)].into());
+                client.call(&mut Rng::new(call.seed), &words.advanced(nth * words.width.max(1)), &mut bytes);
+            // Only HTTP/2 can leave several requests on one connection unfinished.
+            if call.is_unfinished && protocol != Protocol::Etcd && (call.is_spread || nth + 1 == times) {
+                bytes.pop();
             }
-            cost.sent += bytes.len();
+            if nth == 0 {
+                self.cost.lacks_permission =
+                    self.is_guarded && is_stranger && needs_permission(protocol, &name);
+                self.begin(step, name, &bytes);
+            }
+            if call.is_stalled && (nth == 0 || call.is_spread) {
+                events.push(Event::Stall { slot });
+            }
+            self.cost.requests += 1;
+            self.cost.sent += bytes.len();
+            queued += bytes.len();
+            self.spent += match self.meter.is_repeatable {
+                true => {
+                    Duration::from_nanos((10 * bytes.len() + (text_bytes + 2000) * words.width.max(1)) as u64)
+                }
+                false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
+            };
             match (call.is_spread, protocol) {
                 (false, _) => pipelined.extend(bytes),
                 (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
-            if cost.sent > STEP_BYTES {
+            // Half of the budget stays for the node.
+            let is_last = nth + 1 == times || self.spent > budget(self.cost.peak) - BUDGET / 2;
+            if is_last || queued >= QUEUE_BYTES {
+                events.drain(..).for_each(|event| self.play(event));
+                self.send(slot, std::mem::take(&mut pipelined));
+                queued = 0;
+            }
+            if is_last || self.has_ended || !self.node.is_open(slot) {
                 break;
             }
         }
-        events.into_iter().for_each(|event| self.play(event));
-        self.send(slot, pipelined);
-        let before = self.node.output_bytes;
-        self.play(Event::Run { millis: 0 });
-        if self.node.is_open(slot)
-            && (call.is_spread || !matches!(protocol, Protocol::Consul | Protocol::Gateway))
-        {
-            cost.pending = times.saturating_sub(self.node.output_bytes - before);
+        // A waiting HTTP/1.1 request blocks its connection, so the next step opens another.
+        let is_blocked =
+            matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
+        if self.node.is_open(slot) && (call.is_spread || !is_blocked) {
+            self.cost.pending = self.cost.requests.saturating_sub(self.cost.received - greetings);
         }
         self.note_id(slot);
-        // A waiting HTTP/1.1 request blocks its connection, so the next step opens another.
-        if !matches!(protocol, Protocol::Consul | Protocol::Gateway) {
-            self.clients.insert(protocol, (slot, client));
+        if !is_blocked {
+            self.clients.insert((protocol, is_stranger), (slot, client));
         }
     }
 
     /// Opens a connection and completes the protocol's handshake.
-    fn connect(&mut self, protocol: Protocol) -> (u32, Box<dyn RandomClient>) {
-        let (slot, mut client) = (self.slots, protocol.client());
+    fn connect(&mut self, protocol: Protocol, is_stranger: bool) -> (u32, Box<dyn RandomClient>) {
+        let (slot, mut client) = (self.slots, protocol.client(is_stranger));
         self.slots += 1;
-        self.play(Event::Connect { slot, protocol });
+        self.play(Event::Connect { slot, protocol, is_stranger });
         let mut out = client.connect(&mut Rng::new(0));
-        while !out.is_empty() {
+        loop {
             self.send(slot, std::mem::take(&mut out));
-            self.play(Event::Run { millis: 0 });
             let response = self.node.output.remove(&slot).unwrap_or_default();
             // If the handshake fails, the node ignores the calls that follow.
             let _ = client.hear(&response, &mut out, &mut Vec::new());
+            if out.is_empty() {
+                return (slot, client);
+            }
         }
-        (slot, client)
     }
 
     fn note_id(&mut self, slot: u32) {
@@ -194,25 +292,48 @@ impl Execution {
         }
     }
 
+    /// Sends the bytes, and runs the node until it is idle.
     fn send(&mut self, slot: u32, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             self.play(Event::Bytes { slot, bytes });
         }
+        self.play(Event::Run { millis: 0 });
     }
 
     fn play(&mut self, event: Event) {
-        let Execution { node, recording, spent, is_over_limit, meter, .. } = self;
-        let mut seen = node.turns.len();
-        let mut may_continue = |turns: &[Turn]| {
-            for turn in &turns[std::mem::replace(&mut seen, turns.len())..] {
-                *spent += meter.time(turn);
-                *is_over_limit |= !meter.is_repeatable && turn.cpu > meter.limit;
-            }
-            !*is_over_limit && *spent <= BUDGET
-        };
+        let Execution { node, meter, spent, has_ended, cost, slowest, .. } = self;
+        if *has_ended {
+            return;
+        }
         // The event is recorded first, in case the node panics.
-        recording.events.push(event);
-        node.play(recording.events.last().expect("just pushed"), &mut may_continue);
-        may_continue(&node.turns);
+        if let Some(file) = self.recording {
+            recording::write_event(file, &event).expect("cannot write a temporary file");
+        }
+        let (received, logged) = (node.sent_bytes(), node.logged_bytes());
+        node.play(event, |turn| {
+            let time = meter.time(&turn);
+            *spent += time;
+            cost.total += time;
+            if turn.has_backlog && turn.stage == "apply" {
+                cost.wasted += time;
+            }
+            // A single write may finish, so that its effect is known.
+            let grace = if cost.requests == 1 { cost.wasted.min(3 * BUDGET) * 2 } else { Duration::ZERO };
+            cost.work += turn.work;
+            cost.longest = cost.longest.max(time);
+            cost.peak = cost.peak.max(turn.peak);
+            *slowest = std::cmp::max_by_key(*slowest, turn, |turn| turn.cpu);
+            *has_ended = *spent > budget(cost.peak) + grace
+                || turn.peak > MEMORY
+                || !meter.is_repeatable && time > meter.limit;
+            !*has_ended
+        });
+        cost.received += node.sent_bytes() - received;
+        cost.logged += node.logged_bytes() - logged;
+        *has_ended |= self.logged + cost.logged > STATE_MAX;
     }
+}
+
+fn budget(peak: usize) -> Duration {
+    BUDGET + Duration::from_nanos(peak as u64 * NANOS_PER_BYTE_HELD)
 }

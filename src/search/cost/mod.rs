@@ -1,20 +1,23 @@
-//! The cost search: looks for inputs that occupy a stage for too long. `../README.md` describes it.
+//! The cost search: looks for inputs that stop a node, or take too much time or memory. `../README.md` describes it.
 
+mod child;
 pub mod corpus;
 mod execution;
-mod fixture;
-mod node;
+mod finding;
 mod population;
 mod program;
 mod recording;
 mod search;
+mod sizes;
+mod weights;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_base::planted::Bug;
+use quorate_harness::Protocol;
+use quorate_harness::fixture::MEMORY;
 
-use fixture::Protocol;
 use search::Search;
 
 #[derive(clap::Args)]
@@ -22,7 +25,7 @@ pub struct Args {
     /// The protocol to search. Without it, the command replays recordings
     #[arg(long)]
     protocol: Option<Protocol>,
-    /// How long to search
+    /// How long to search, in seconds of CPU time
     #[arg(long, default_value_t = 60)]
     secs: u64,
     /// Run this many programs instead, guided by counted work and not by time: every run tries the same inputs
@@ -33,9 +36,15 @@ pub struct Args {
     /// The thread CPU time that a turn may take
     #[arg(long, default_value_t = 20)]
     limit_ms: u64,
+    /// The number of keys in a large state
+    #[arg(long, default_value_t = 200_000)]
+    keys: usize,
+    /// The largest length or count. The default exceeds the largest request of every protocol
+    #[arg(long, default_value_t = 4 << 20)]
+    size_max: usize,
     /// Plant this bug, and succeed only if it is found
-    #[arg(long, value_parser = |name: &str| Bug::from_name(name).ok_or("no planted bug has this name"))]
-    bug: Option<Bug>,
+    #[arg(long, value_parser = Planted::parse)]
+    bug: Option<Planted>,
     /// Write a recording of each finding into this directory
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -50,24 +59,59 @@ impl Args {
     }
 }
 
-pub fn run(args: &Args) -> Result<(), String> {
-    let findings = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
-    match (findings, args.bug) {
-        (0, None) | (1.., Some(_)) => Ok(()),
-        (0, Some(bug)) => Err(format!("the planted bug {} was not found; try more --secs", bug.name())),
-        (_, None) => Err(format!("{findings} inputs above exceed {} ms in one turn", args.limit_ms)),
+/// A bug of `base/planted.rs`, or a defect that `tests/planted` has put into a copy of the sources.
+#[derive(Clone)]
+pub enum Planted {
+    Bug(Bug),
+    Edit(String),
+}
+
+impl Planted {
+    fn parse(name: &str) -> Result<Planted, &'static str> {
+        match Path::new(env!("CARGO_MANIFEST_DIR")).join("../../planted").join(name).is_file() {
+            true => Ok(Planted::Edit(name.into())),
+            false => crate::parse_bug(name).map(Planted::Bug),
+        }
+    }
+
+    fn enable(&self) {
+        match self {
+            Planted::Bug(bug) => quorate_base::planted::choose(Some(*bug)),
+            // SAFETY: only one thread of the cost search runs at a time.
+            Planted::Edit(name) => unsafe { std::env::set_var("QUORATE_PLANTED", name) },
+        }
     }
 }
 
-/// Returns the number of recordings with a turn above the limit.
+pub fn run(args: &Args) -> Result<(), String> {
+    // As in the server, freed memory stays in the process. Otherwise page faults dominate the time of large requests.
+    #[cfg(target_env = "gnu")]
+    for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)] {
+        // SAFETY: the call takes no pointers, and no other thread runs.
+        unsafe { libc::mallopt(parameter, bytes) };
+    }
+    let findings = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
+    match (findings, &args.bug) {
+        (0, None) | (1.., Some(_)) => Ok(()),
+        (0, Some(_)) => Err("the planted bug was not found; try more --secs".into()),
+        (_, None) => Err(format!("the {findings} inputs above break a rule of src/search/README.md")),
+    }
+}
+
+/// Returns the number of recordings with a turn that takes too much time or memory.
 fn replay(args: &Args) -> Result<usize, String> {
     // Only the corpus is cut short.
     let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turn = corpus::read(&path)?.longest_turn(args.bug, count, args.limit());
-        let verdict = if turn.cpu > args.limit() { "SLOW" } else { "ok  " };
-        println!("{verdict} {}: {turn}", path.file_stem().unwrap_or_default().display());
-        findings += usize::from(turn.cpu > args.limit());
+        let turns = corpus::read(&path)?.turns(args.bug.as_ref(), count, args.limit());
+        let longest = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
+        let peak = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
+        let total: Duration = turns.iter().map(|turn| turn.cpu).sum();
+        let has_failed = longest.cpu > args.limit() || peak > MEMORY;
+        let (verdict, name) =
+            (if has_failed { "FAIL" } else { "ok  " }, path.file_stem().unwrap_or_default().display());
+        println!("{verdict} {name}: {longest}; {total:.0?} in all, peak of {} MiB", peak >> 20);
+        findings += usize::from(has_failed);
     }
     Ok(findings)
 }

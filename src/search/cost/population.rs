@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::Rng;
 
 use super::execution::{Cost, nominal_time};
-use super::program::{FEW, Program, Step};
+use super::program::{FEW, Program, Start, Step};
 
 /// A score must improve by this factor, which is more than the usual noise.
 const PROGRESS: f64 = 1.25;
@@ -20,19 +20,28 @@ enum Goal {
     Uncounted,
     /// Large states are no defect, but other calls need them.
     Records,
+    Memory,
+    Wasted,
+    MemoryPerByte,
+    LoggedPerByte,
 }
 
-const GOALS: [(Goal, &str); 5] = [
+const GOALS: [(Goal, &str); 9] = [
     (Goal::LongestTurn, "longest turn within the limit, ms"),
     (Goal::PerByteSent, "ns per byte sent or received"),
     (Goal::PerByteStored, "ns per call and byte stored earlier"),
     (Goal::Uncounted, "CPU time as a multiple of the counted work"),
     (Goal::Records, "records stored and requests pending"),
+    (Goal::Memory, "MiB allocated"),
+    (Goal::Wasted, "ms per write without effect"),
+    (Goal::MemoryPerByte, "bytes allocated per byte sent"),
+    (Goal::LoggedPerByte, "bytes logged per byte sent"),
 ];
 
 impl Goal {
     /// The constants in the divisors keep the fixed costs of tiny steps from winning.
-    fn score(self, cost: &Cost, times: usize) -> f64 {
+    fn score(self, cost: &Cost) -> f64 {
+        let times = cost.requests.max(1);
         let nanos = cost.total.as_nanos() as f64;
         match self {
             Goal::LongestTurn => cost.longest.as_secs_f64() * 1e3,
@@ -40,8 +49,19 @@ impl Goal {
             Goal::PerByteStored => nanos / times as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
             Goal::Uncounted => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
             Goal::Records => cost.added as f64 + cost.pending as f64,
+            Goal::Wasted => cost.wasted.as_secs_f64() * 1e3 / times as f64,
+            Goal::Memory => cost.growth() as f64 / f64::from(1 << 20),
+            Goal::MemoryPerByte => cost.growth() as f64 / (cost.sent + 10_000) as f64,
+            Goal::LoggedPerByte => cost.logged as f64 / (cost.sent + 20_000 * times) as f64,
         }
     }
+}
+
+type Shape = (String, Start, [bool; 3]);
+
+fn shape(start: Start, step: &Step, cost: &Cost) -> Shape {
+    let is_long = matches!(step, Step::Call(call) if call.has_long_text());
+    (cost.name.clone(), start, [cost.lacks_permission, cost.requests > FEW, is_long])
 }
 
 struct Elite {
@@ -56,38 +76,35 @@ struct Elite {
 pub struct Population {
     elites: [Vec<Elite>; GOALS.len()],
     /// The index among each goal's elites, by call and shape.
-    places: BTreeMap<(String, [bool; 3]), usize>,
+    places: BTreeMap<Shape, usize>,
     /// By call: the time that descendants of its programs have used.
     spent: BTreeMap<String, Duration>,
 }
 
 impl Population {
     /// Keeps `step`, with the steps before it, for each goal where it beats the best program so far.
-    pub fn offer(
-        &mut self,
-        is_guarded: bool,
-        before: &[Step],
-        time_before: Duration,
-        step: &Step,
-        cost: &Cost,
-    ) {
-        let (times, is_long) = match step {
-            Step::Call(call) => (call.times, call.has_long_text()),
-            _ => (1, false),
-        };
+    pub fn offer(&mut self, start: Start, before: &[Step], time_before: Duration, step: &Step, cost: &Cost) {
         let count = self.places.len();
-        let place =
-            *self.places.entry((cost.name.clone(), [is_guarded, times > FEW, is_long])).or_insert(count);
+        let place = *self.places.entry(shape(start, step, cost)).or_insert(count);
         for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
-            let score = goal.score(cost, times);
+            let score = goal.score(cost);
             let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
             if elites.get(place).is_none_or(|best| fitness > best.fitness * PROGRESS) {
                 let steps = before.iter().chain([step]).cloned().collect();
                 let elite =
-                    Elite { name: cost.name.clone(), score, fitness, program: Program { is_guarded, steps } };
+                    Elite { name: cost.name.clone(), score, fitness, program: Program { start, steps } };
                 if place == count { elites.push(elite) } else { elites[place] = elite }
             }
         }
+    }
+
+    /// Whether the step is the first of its shape, or beats the best one for some goal.
+    pub fn is_progress(&self, start: Start, step: &Step, cost: &Cost) -> bool {
+        let Some(&place) = self.places.get(&shape(start, step, cost)) else { return true };
+        self.elites
+            .iter()
+            .zip(GOALS)
+            .any(|(elites, (goal, _))| goal.score(cost) > elites[place].score * PROGRESS)
     }
 
     /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
@@ -97,7 +114,7 @@ impl Population {
 
     /// Selects a program that builds a large state.
     pub fn select_builder(&self, rng: &mut Rng) -> (String, Program) {
-        self.tournament(&self.elites[Goal::Records as usize], rng)
+        self.tournament(&self.elites[*rng.pick(&[Goal::Records, Goal::LoggedPerByte]) as usize], rng)
     }
 
     fn tournament(&self, elites: &[Elite], rng: &mut Rng) -> (String, Program) {
@@ -114,7 +131,7 @@ impl Population {
     }
 
     pub fn has(&self, name: &str) -> bool {
-        self.places.keys().any(|(known, _)| known == name)
+        self.places.keys().any(|(known, ..)| known == name)
     }
 
     /// Prints the five worst calls for each goal.
@@ -125,8 +142,7 @@ impl Population {
             sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
             let mut seen = std::collections::BTreeSet::new();
             for elite in sorted.into_iter().filter(|elite| seen.insert(&elite.name)).take(5) {
-                let guard = if elite.program.is_guarded { " (with access control)" } else { "" };
-                println!("{:12.1}  {}{guard}", elite.score, elite.name);
+                println!("{:12.1}  {} ({})", elite.score, elite.name, elite.program.start);
             }
         }
     }

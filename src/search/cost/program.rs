@@ -4,25 +4,37 @@ use std::fmt;
 
 use quorate_base::Rng;
 use quorate_calls::{COUNTER, Words};
+use quorate_harness::fixture::{LEASE, Protocol};
+use serde::{Deserialize, Serialize};
 
-use super::fixture::{LEASE, Protocol};
+use super::sizes::{Sizes, magnitude};
 
 /// Enough repetitions to show whether each of them adds to the state.
 pub const FEW: usize = 3;
 const STEPS_MAX: usize = 5;
 const TIMES_MAX: usize = 30_000;
-const WIDTH_MAX: usize = 30_000;
-const TEXT_MAX: usize = 400_000;
-/// The limit for the product of a list's width and the length of its texts.
-const LIST_BYTES_MAX: usize = 1 << 20;
+const WIDTH_MAX: usize = 300_000;
+const DEPTH_MAX: usize = 1024;
+/// A list is shortened if its request would exceed this size, or if generating it would copy this many bytes.
+const LIST_BYTES_MAX: usize = 2 << 20;
+const COPIED_BYTES_MAX: usize = 64 << 20;
+
+const PIECES: [&str; 12] = ["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", "", "\0"];
+
+/// The state with which a program starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Start {
+    pub is_guarded: bool,
+    pub is_large: bool,
+}
 
 #[derive(Clone, Debug, Default)]
 pub struct Program {
-    pub is_guarded: bool,
+    pub start: Start,
     pub steps: Vec<Step>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Step {
     Call(Call),
     /// Time passes, so that calls, leases and sessions expire.
@@ -33,122 +45,153 @@ pub enum Step {
     Close,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Call {
     pub protocol: Protocol,
-    /// Determines which call the generator draws, and which word goes into which field.
+    /// See `Words::call`.
+    pub nth: usize,
+    /// Determines the structure of the request, and which word goes into which field.
     pub seed: u64,
     texts: [Text; 3],
     numbers: [u64; 2],
     /// See `Words::width`.
     pub width: usize,
+    depth: usize,
     /// The number of repetitions. The counters among the words advance with each.
     pub times: usize,
     /// Each repetition uses a new connection, or a datagram.
     pub is_spread: bool,
+    /// The client has no credentials.
+    pub is_stranger: bool,
+    is_compressed: bool,
+    /// The last byte of a request never arrives.
+    pub is_unfinished: bool,
+    /// The client does not read the responses.
+    pub is_stalled: bool,
 }
 
 /// A repeated piece of text, optionally followed by a counter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Text {
-    piece: &'static str,
+    /// An index into `PIECES`.
+    piece: usize,
     count: usize,
     has_counter: bool,
 }
 
-/// A number from 1 to `most`. Each order of magnitude is equally likely.
-fn magnitude(rng: &mut Rng, most: usize) -> usize {
-    (most as f64).powf(rng.unit()).round() as usize
-}
-
-/// Mostly increases a size. The factor is limited so that a quadratic cost does not jump to minutes.
-fn resize(size: &mut usize, rng: &mut Rng, most: usize) {
-    *size = match rng.below(6) {
-        0 => magnitude(rng, (*size).max(1)),
-        _ if *size < 100 => magnitude(rng, 100) * 20,
-        _ => *size * (1 + magnitude(rng, 8)),
-    }
-    .min(most);
-}
-
-fn number(rng: &mut Rng) -> u64 {
-    let any = magnitude(rng, 10_000) as u64;
+fn number(sizes: &Sizes, rng: &mut Rng) -> u64 {
+    let any = sizes.draw(rng, usize::MAX) as u64;
     *rng.pick(&[0, 1, LEASE, LEASE, COUNTER, any, any])
 }
 
 impl Text {
     fn random(rng: &mut Rng) -> Text {
-        let piece = *rng.pick(&["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", "", "\0"]);
-        Text { piece, count: 1, has_counter: piece.starts_with('a') && rng.chance(0.45) }
+        let piece = rng.below(PIECES.len() as u64) as usize;
+        Text { piece, count: 1, has_counter: PIECES[piece].starts_with('a') && rng.chance(0.45) }
     }
 }
 
 impl Call {
-    pub fn words(&self) -> Words {
+    /// `ids` are the ids of existing objects.
+    pub fn words(&self, ids: &[Vec<u8>]) -> Words {
         let text = |text: &Text| {
-            let count = text.count.min(LIST_BYTES_MAX / self.width.max(1));
-            let counter = if text.has_counter { COUNTER.to_string() } else { String::new() };
-            (text.piece.repeat(count) + &counter).into_bytes()
+            let (piece, counter) =
+                (PIECES[text.piece], if text.has_counter { COUNTER.to_string() } else { String::new() });
+            let length = text.count.saturating_sub(counter.len()).max(1);
+            (piece.repeat(length.div_ceil(piece.len().max(1))) + &counter).into_bytes()
         };
-        Words {
-            texts: self.texts.iter().map(text).collect(),
+        let texts = self.texts.iter().map(text).chain(ids.iter().cloned()).collect();
+        let Call { width, depth, is_compressed, is_unfinished, .. } = *self;
+        let mut words = Words {
+            texts,
             numbers: self.numbers.into(),
-            width: self.width,
+            width,
+            depth,
+            call: Some(self.nth),
+            is_hashing_fast: true,
+            ..Words::default()
+        };
+        if width > 2 {
+            let [one, two] = [1, 2].map(|width| {
+                words.width = width;
+                let mut bytes = Vec::new();
+                self.protocol.client(self.is_stranger).call(&mut Rng::new(self.seed), &words, &mut bytes);
+                bytes.len()
+            });
+            let copied = 1 + words.texts.iter().map(Vec::len).sum::<usize>();
+            let fitting = LIST_BYTES_MAX.checked_div(two.saturating_sub(one)).unwrap_or(1);
+            words.width = width.min(fitting).min(COPIED_BYTES_MAX / copied).max(1);
         }
+        Words { is_compressed, is_unfinished, ..words }
     }
 
     pub fn has_long_text(&self) -> bool {
         self.texts.iter().any(|text| text.count > 1)
     }
 
-    fn mutate(&mut self, rng: &mut Rng) {
+    fn mutate(&mut self, sizes: &Sizes, rng: &mut Rng) {
         let text = &mut self.texts[rng.below(3) as usize];
-        match rng.below(14) {
-            0..4 => resize(&mut self.times, rng, TIMES_MAX),
-            4..6 => resize(&mut self.width, rng, WIDTH_MAX),
-            6..8 => resize(&mut text.count, rng, TEXT_MAX),
-            8 => *text = Text::random(rng),
-            9 => self.numbers[rng.below(2) as usize] = number(rng),
-            10 => self.is_spread ^= true,
-            _ => self.redraw(rng),
+        match rng.below(22) {
+            0..4 => sizes.change(&mut self.times, rng, TIMES_MAX),
+            4..8 => sizes.change(&mut self.width, rng, WIDTH_MAX),
+            8..12 => sizes.change(&mut text.count, rng, usize::MAX),
+            12 => sizes.change(&mut self.depth, rng, DEPTH_MAX),
+            13 => *text = Text::random(rng),
+            14 => self.numbers[rng.below(2) as usize] = number(sizes, rng),
+            15 => self.is_spread ^= true,
+            16 => self.is_stranger ^= true,
+            17 => self.is_compressed ^= true,
+            18 => self.is_unfinished ^= true,
+            19 => self.is_stalled ^= true,
+            _ => self.seed = rng.next_u64(),
         }
-    }
-
-    /// Looks for another seed that draws a call of the same name.
-    fn redraw(&mut self, rng: &mut Rng) {
-        let mut client = self.protocol.client();
-        let mut name = |seed| {
-            client.connect(&mut Rng::new(0));
-            client.call(&mut Rng::new(seed), &Words::default(), &mut Vec::new())
-        };
-        let wanted = name(self.seed);
-        self.seed = (0..300).map(|_| rng.next_u64()).find(|seed| name(*seed) == wanted).unwrap_or(self.seed);
     }
 }
 
 impl Step {
+    /// Shortens all texts.
+    pub fn with_short_texts(mut self) -> Step {
+        if let Step::Call(call) = &mut self {
+            call.texts.iter_mut().for_each(|text| text.count = 1);
+        }
+        self
+    }
+
     /// The same call with other arguments.
-    pub fn variant(&self, rng: &mut Rng) -> Option<Step> {
+    pub fn variant(&self, sizes: &Sizes, rng: &mut Rng) -> Option<Step> {
         let Step::Call(model) = self else { return None };
-        let Step::Call(other) = Step::random(model.protocol, rng) else { return None };
-        let mut call = Call { protocol: model.protocol, seed: model.seed, ..other };
-        call.redraw(rng);
+        let Step::Call(mut call) = Step::random((model.protocol, model.nth), sizes, rng) else { return None };
+        // Some variants keep the structure of the request, and some keep its words.
+        match rng.below(3) {
+            0 => call.seed = model.seed,
+            1 => call = Call { seed: call.seed, times: 1, ..model.clone() },
+            _ => {}
+        }
         Some(Step::Call(call))
     }
 
-    /// A step that is cheap unless the state makes it expensive.
-    pub fn random(protocol: Protocol, rng: &mut Rng) -> Step {
-        match rng.below(150) {
+    /// A step that is usually cheap unless the state makes it expensive.
+    pub fn random((protocol, nth): (Protocol, usize), sizes: &Sizes, rng: &mut Rng) -> Step {
+        match rng.below(400) {
             0 => Step::Close,
             1 => Step::Wait { millis: *rng.pick(&[2_000, 12_000, 70_000]) },
             _ => Step::Call(Call {
-                protocol: if rng.chance(0.3) { protocol.writer() } else { protocol },
+                protocol,
+                nth,
                 seed: rng.next_u64(),
-                texts: std::array::from_fn(|_| Text::random(rng)),
-                numbers: [number(rng), number(rng)],
-                width: if rng.chance(0.1) { magnitude(rng, 128) } else { 0 },
-                times: if rng.chance(0.1) { magnitude(rng, 32) } else { *rng.pick(&[1, FEW]) },
+                texts: std::array::from_fn(|_| Text {
+                    count: if rng.chance(0.1) { sizes.draw(rng, usize::MAX) } else { 1 },
+                    ..Text::random(rng)
+                }),
+                numbers: [number(sizes, rng), number(sizes, rng)],
+                width: if rng.chance(0.35) { sizes.draw(rng, 256) } else { 0 },
+                depth: sizes.draw(rng, DEPTH_MAX),
+                times: if rng.chance(0.03) { magnitude(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW]) },
                 is_spread: rng.chance(0.05),
+                is_stranger: rng.chance(0.3),
+                is_compressed: rng.chance(0.3),
+                is_unfinished: rng.chance(0.05),
+                is_stalled: rng.chance(0.03),
             }),
         }
     }
@@ -156,13 +199,14 @@ impl Step {
 
 impl Program {
     /// Changes the program a little, or combines it with another.
-    pub fn mutate(&mut self, other: &Program, rng: &mut Rng) {
+    pub fn mutate(&mut self, other: &Program, sizes: &Sizes, rng: &mut Rng) {
         for _ in 0..magnitude(rng, 3) {
             let at = rng.below(self.steps.len().max(1) as u64) as usize;
             match (rng.below(16), self.steps.get_mut(at)) {
-                (0, _) => self.is_guarded ^= true,
+                (0, _) if rng.chance(0.5) => self.start.is_guarded ^= true,
+                (0, _) => self.start.is_large ^= true,
                 (1 | 2, Some(_)) => drop(self.steps.remove(at)),
-                (5.., Some(Step::Call(call))) => call.mutate(rng),
+                (5.., Some(Step::Call(call))) => call.mutate(sizes, rng),
                 _ => drop(self.steps.splice(at..at, other.steps.last().cloned())),
             }
         }
@@ -177,9 +221,26 @@ impl fmt::Display for Step {
         match self {
             Step::Close => write!(f, "all connections"),
             Step::Wait { millis } => write!(f, "{millis} ms"),
-            Step::Call(Call { times, width, is_spread, .. }) => {
-                write!(f, "{times} times, width {width}{}", if *is_spread { ", spread" } else { "" })
+            Step::Call(call) => {
+                let (Call { times, width, depth, .. }, lengths) =
+                    (call, call.texts.each_ref().map(|text| text.count));
+                write!(f, "{times} times, width {width}, depth {depth}, texts {lengths:?}")?;
+                let flags = [
+                    (call.is_spread, "spread"),
+                    (call.is_stranger, "stranger"),
+                    (call.is_compressed, "compressed"),
+                    (call.is_unfinished, "unfinished"),
+                    (call.is_stalled, "stalled"),
+                ];
+                flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, name)| write!(f, ", {name}"))
             }
         }
+    }
+}
+
+impl fmt::Display for Start {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let size = if self.is_large { "large" } else { "small" };
+        write!(f, "{size} state, {} access control", if self.is_guarded { "with" } else { "without" })
     }
 }

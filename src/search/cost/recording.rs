@@ -1,65 +1,56 @@
 //! The network events of an execution. The stages are deterministic, so a recording produces the same turns in every replay, even
 //! after the generators have changed.
+//!
+//! A file is compressed with gzip. Each entry is a line with a word, a number and a length, followed by that many bytes.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use flate2::Compression;
 use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use quorate_base::planted::Bug;
+use quorate_harness::{Event, Node, Protocol, Setup, Turn};
 
-use super::fixture::Protocol;
-use super::node::{Node, Turn};
+use super::Planted;
 
 /// How often a turn must exceed the limit before it counts.
-const REPLAYS: usize = 3;
+pub const REPLAYS: usize = 3;
 /// A replay without a number of turns stops after this much counted work, because some inputs ask for gigabytes.
 const WORK_MAX: usize = 400 * quorate_base::work::TURN;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    Connect {
-        slot: u32,
-        protocol: Protocol,
-    },
-    Bytes {
-        slot: u32,
-        bytes: Vec<u8>,
-    },
-    Datagram(Vec<u8>),
-    Close {
-        slot: u32,
-    },
-    /// The node runs for this much virtual time, and then until it is idle.
-    Run {
-        millis: u32,
-    },
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub struct Recording {
-    /// Whether etcd's authentication and Consul's ACLs are enabled.
-    pub is_guarded: bool,
+    pub setup: Setup,
     pub events: Vec<Event>,
 }
 
-/// Runs `f` on a new thread, so that it starts with empty thread-local caches.
-pub fn isolated<T: Send>(bug: Option<Bug>, f: impl FnOnce() -> T + Send) -> T {
-    let run = || {
-        quorate_base::planted::choose(bug);
-        assert!(bug.is_none_or(quorate_base::planted::is), "--bug needs a build with --features planted");
-        f()
+fn write_entry(mut out: impl Write, word: &str, number: u32, bytes: &[u8]) -> io::Result<()> {
+    out.write_all(format!("{word} {number} {}\n", bytes.len()).as_bytes())?;
+    out.write_all(bytes)
+}
+
+pub fn write_setup(mut out: impl Write, setup: Setup) -> io::Result<()> {
+    write_entry(&mut out, "guarded", setup.is_guarded.into(), &[])?;
+    setup.keys.map_or(Ok(()), |(protocol, count)| write_entry(out, "keys", count as u32, &[protocol as u8]))
+}
+
+pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
+    let (word, number, bytes): (_, _, &[u8]) = match event {
+        Event::Connect { slot, protocol, is_stranger: false } => ("connect", slot, &[*protocol as u8]),
+        Event::Connect { slot, protocol, is_stranger: true } => ("stranger", slot, &[*protocol as u8]),
+        Event::ConnectPeer { .. } => unreachable!("the cost search does not use the peer port"),
+        Event::Bytes { slot, bytes } => ("bytes", slot, bytes),
+        Event::Datagram(bytes) => ("datagram", &0, bytes),
+        Event::Stall { slot } => ("stall", slot, &[]),
+        Event::Close { slot } => ("close", slot, &[]),
+        Event::Run { millis } => ("run", millis, &[]),
     };
-    std::thread::scope(|scope| scope.spawn(run).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    write_entry(out, word, *number, bytes)
 }
 
 impl Recording {
-    /// Returns the longest of the first `count` turns. Noise only adds time, so each turn counts with its minimum over several
-    /// replays. The replays stop once all turns are within the limit.
-    pub fn longest_turn(&self, bug: Option<Bug>, count: Option<usize>, limit: Duration) -> Turn {
+    /// Returns the first `count` turns. Noise only adds time, so each turn counts with its minimum over several replays. The
+    /// replays stop once all turns are within the limit.
+    pub fn turns(&self, bug: Option<&Planted>, count: Option<usize>, limit: Duration) -> Vec<Turn> {
         let mut best = self.replay(bug, count);
         for _ in 1..REPLAYS {
             let Some(last) = best.iter().rposition(|turn| turn.cpu > limit) else { break };
@@ -67,39 +58,24 @@ impl Recording {
                 best.cpu = best.cpu.min(again.cpu);
             }
         }
-        best.into_iter().max_by_key(|turn| turn.cpu).unwrap_or_default()
+        best
     }
 
-    fn replay(&self, bug: Option<Bug>, count: Option<usize>) -> Vec<Turn> {
-        isolated(bug, || {
-            let mut node = Node::new(self.is_guarded);
-            let (mut seen, mut work) = (0, 0);
-            let mut may_continue = |turns: &[Turn]| {
-                work += turns[seen..].iter().map(|turn| turn.work).sum::<usize>();
-                seen = turns.len();
-                count.map_or(work < WORK_MAX, |count| seen < count)
-            };
-            self.events.iter().for_each(|event| node.play(event, &mut may_continue));
-            node.turns
+    fn replay(&self, bug: Option<&Planted>, count: Option<usize>) -> Vec<Turn> {
+        crate::on_new_thread(None, || {
+            let (mut node, mut turns, mut work) = (Node::new(self.setup), Vec::new(), 0);
+            bug.into_iter().for_each(Planted::enable);
+            let (mut events, mut may_continue) = (self.events.iter(), true);
+            while may_continue && let Some(event) = events.next() {
+                node.play(event.clone(), |turn| {
+                    work += turn.work;
+                    turns.push(turn);
+                    may_continue = count.map_or(work < WORK_MAX, |count| turns.len() < count);
+                    may_continue
+                });
+            }
+            turns
         })
-    }
-
-    /// The file format, in gzip: each event is a line with a word, a number and a length, followed by that many bytes.
-    pub fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut out = GzEncoder::new(Vec::new(), Compression::best());
-        writeln!(out, "guarded {} 0", u8::from(self.is_guarded))?;
-        for event in &self.events {
-            let (word, number, bytes): (_, _, &[u8]) = match event {
-                Event::Connect { slot, protocol } => ("connect", slot, &[*protocol as u8]),
-                Event::Bytes { slot, bytes } => ("bytes", slot, bytes),
-                Event::Datagram(bytes) => ("datagram", &0, bytes),
-                Event::Close { slot } => ("close", slot, &[]),
-                Event::Run { millis } => ("run", millis, &[]),
-            };
-            writeln!(out, "{word} {number} {}", bytes.len())?;
-            out.write_all(bytes)?;
-        }
-        out.finish()
     }
 
     pub fn decode(file: &[u8]) -> Option<Recording> {
@@ -114,8 +90,14 @@ impl Recording {
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
             let protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
             match word {
-                "guarded" => recording.is_guarded = number == 1,
-                "connect" => recording.events.push(Event::Connect { slot: number, protocol: protocol()? }),
+                "guarded" => recording.setup.is_guarded = number == 1,
+                "keys" => recording.setup.keys = Some((protocol()?, number as usize)),
+                "stall" => recording.events.push(Event::Stall { slot: number }),
+                "connect" | "stranger" => recording.events.push(Event::Connect {
+                    slot: number,
+                    protocol: protocol()?,
+                    is_stranger: word == "stranger",
+                }),
                 "bytes" => recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() }),
                 "datagram" => recording.events.push(Event::Datagram(bytes.into())),
                 "close" => recording.events.push(Event::Close { slot: number }),

@@ -1,52 +1,76 @@
 //! The main loop: mutate a program, execute it, probe the resulting state with random calls, and confirm and shrink findings.
 
-use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Seek};
+use std::path::Path;
+use std::time::Duration;
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use quorate_base::Rng;
+use quorate_harness::{Node, Protocol, ROUND_BYTES, Setup, cpu_time};
 
-use super::Args;
-use super::execution::{Cost, Execution, Meter};
-use super::fixture::Protocol;
-use super::node::{ROUND_BYTES, Turn, cpu_time};
+use super::child::{self, Report};
+use super::execution::{BUDGET, Cost, Execution, Meter};
+use super::finding::{Finding, Rule};
 use super::population::Population;
-use super::program::{Program, Step};
-use super::recording::{Recording, isolated};
+use super::program::{Program, Start, Step};
+use super::recording::{self, REPLAYS};
+use super::sizes::Sizes;
+use super::weights::Weights;
+use super::{Args, Planted};
 
-/// The number of random calls after a program. Within these bounds they get half as much time as the program.
-const PROBES: std::ops::Range<usize> = 16..300;
-
+/// The number of random calls after a program. Within these bounds they get as much time as the program.
+const PROBES: std::ops::Range<usize> = 64..2000;
+/// This many of the first probes are variants of the program's last step.
+const VARIANTS: usize = 40;
 /// The time of a turn that does nothing.
-const TURN_OVERHEAD: Duration = Duration::from_micros(5);
+const TURN_OVERHEAD: Duration = Duration::from_micros(20);
+/// The executions that shrinking may take.
+const SHRINKS_MAX: usize = 14;
 
 /// The result of one execution.
+#[derive(Default)]
 struct Outcome {
-    /// The steps that ran, including the probes, and their costs.
+    /// The steps that ran, including the probes, with the cost and the first bytes of each.
     program: Program,
     costs: Vec<Cost>,
-    recording: Recording,
-    turns: usize,
-    longest: Duration,
-    spent: Duration,
-    has_panicked: bool,
+    samples: Vec<String>,
+    /// What the last step has caused.
+    finding: Option<Finding>,
 }
 
 impl Outcome {
-    fn last_name(&self) -> String {
-        self.costs.last().map(|cost| cost.name.clone()).unwrap_or_default()
+    fn signature(&self) -> Option<String> {
+        Some(format!("{}: {}", self.costs.last().map_or("start", |cost| &cost.name), self.finding.as_ref()?))
     }
+}
+
+/// What an execution does besides running its program.
+#[derive(Clone, Copy)]
+enum Mode<'a> {
+    /// Continues with random calls from this seed.
+    Probe(u64),
+    Repeat,
+    WithoutBug,
+    Record(&'a File),
 }
 
 pub struct Search<'a> {
     args: &'a Args,
     protocol: Protocol,
     meter: Meter,
+    sizes: Sizes,
+    weights: Weights,
+    /// The time of executions with an empty program, and of the others. Each kind gets half.
+    spent: [Duration; 2],
+    /// The initial states. Only child processes change them.
+    nodes: BTreeMap<Setup, Node>,
     population: Population,
-    /// By call: the longest turn of a finding before shrinking, and after it.
-    examined: BTreeMap<String, Duration>,
-    findings: BTreeMap<String, Turn>,
-    start: Instant,
+    /// The signatures of the findings.
+    findings: BTreeSet<String>,
+    children_time: Duration,
     executions: u64,
 }
 
@@ -54,19 +78,27 @@ impl Search<'_> {
     /// Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
         let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some() };
-        let (population, examined, findings) = Default::default();
+        let (nodes, population, findings, children_time, executions) = Default::default();
+        let sizes = Sizes::read(args.size_max);
+        let build = if cfg!(debug_assertions) { "dev" } else { "optimized" };
+        let (Args { seed, keys, .. }, limits) = (args, sizes.limits.len());
+        println!(
+            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {build} build",
+            meter.limit
+        );
         let mut search = Search {
             args,
             protocol,
             meter,
+            sizes,
+            weights: Weights::new(protocol),
+            spent: Default::default(),
+            nodes,
             population,
-            examined,
             findings,
-            start: Instant::now(),
-            executions: 0,
+            children_time,
+            executions,
         };
-        let build = if cfg!(debug_assertions) { "dev" } else { "optimized" };
-        println!("cost search: {protocol:?}, seed {}, limit {:?}, {build} build", args.seed, meter.limit);
         let mut rng = Rng::new(args.seed);
         while !search.is_done() {
             search.evolve(&mut rng)?;
@@ -75,8 +107,12 @@ impl Search<'_> {
         Ok(search.findings.len())
     }
 
+    fn cpu_time(&self) -> Duration {
+        cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) + self.children_time
+    }
+
     fn is_done(&self) -> bool {
-        let is_late = self.start.elapsed().as_secs() >= self.args.secs;
+        let is_late = self.cpu_time().as_secs() >= self.args.secs;
         let has_found_bug = self.args.bug.is_some() && !self.findings.is_empty();
         has_found_bug || self.args.executions.map_or(is_late, |most| self.executions >= most)
     }
@@ -89,179 +125,222 @@ impl Search<'_> {
             (parent, program) = self.population.select_builder(rng);
             program.steps.extend(last.filter(|_| rng.chance(0.7)));
         }
-        program.mutate(&self.population.select(rng).1, rng);
+        program.mutate(&self.population.select(rng).1, &self.sizes, rng);
         // Short programs are fast, and show the cost of a call by itself.
-        if rng.chance(0.2) {
-            program.is_guarded = rng.chance(0.5);
+        let is_survey = self.spent[0] <= self.spent[1];
+        if is_survey {
+            (parent, program) = Default::default();
+        }
+        if is_survey || rng.chance(0.2) {
+            program.start = Start { is_guarded: rng.chance(0.5), is_large: rng.chance(0.5) };
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
-        let outcome = self.execute(&program, Some(rng.fork()));
+        let mut outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
         self.executions += 1;
-        self.population.charge(parent, outcome.spent);
-        for (at, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs).enumerate() {
-            if cost.longest <= self.meter.limit && !outcome.has_panicked {
-                let before = at.min(program.steps.len());
-                let time = outcome.costs[..before].iter().map(|cost| cost.total).sum();
-                self.population.offer(program.is_guarded, &program.steps[..before], time, step, cost);
+        let spent = outcome.costs.iter().map(|cost| cost.spent).sum();
+        self.population.charge(parent, spent);
+        self.spent[usize::from(!is_survey)] += spent;
+        let harmless = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
+        for (at, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..harmless]).enumerate() {
+            if is_survey && let Step::Call(call) = step {
+                self.weights.charge((call.protocol, call.nth), program.start.is_large, cost.spent);
             }
+            let before = at.min(program.steps.len());
+            let time = outcome.costs[..before].iter().map(|cost| cost.total).sum();
+            self.population.offer(program.start, &program.steps[..before], time, step, cost);
         }
-        let name = outcome.last_name();
-        if outcome.has_panicked && self.args.bug.is_none() && !self.findings.contains_key(&name) {
-            return self.record(&outcome, Turn { stage: "panic", ..Turn::default() });
-        }
-        // A known finding is examined again only if it has become much worse.
-        if !outcome.has_panicked
-            && outcome.longest > self.examined.get(&name).map_or(self.meter.limit, |known| *known * 3)
+        self.end_at_long_turn(&mut outcome);
+        let Some(signature) = outcome.signature().filter(|signature| !self.findings.contains(signature))
+        else {
+            return Ok(());
+        };
+        if self.is_due_to_bug(&outcome)
+            && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
         {
-            self.examine(outcome, program.steps.len())?;
+            println!("finding after {}: {signature}", self.progress());
+            let outcome = self.shrink(outcome, &signature);
+            self.record(&outcome, &signature)?;
+            self.findings.insert(signature);
         }
         Ok(())
     }
 
-    fn execute(&self, program: &Program, mut probes: Option<Rng>) -> Outcome {
-        isolated(self.args.bug, || {
-            let mut execution = Execution::new(self.protocol, program.is_guarded, self.meter);
-            let (mut steps, mut costs, mut program_time) = (Vec::new(), Vec::new(), Duration::ZERO);
-            let mut has_panicked = false;
-            while !execution.has_ended() && !has_panicked {
-                let probed = steps.len().saturating_sub(program.steps.len());
-                if probed == 0 {
-                    program_time = execution.spent;
-                }
-                let has_time =
-                    probed < PROBES.start || probed < PROBES.end && execution.spent < program_time * 3 / 2;
-                let larger =
-                    steps.last().zip(costs.last()).and_then(|(step, cost)| self.amplified(step, cost));
-                let step = match (program.steps.get(steps.len()), &mut probes) {
-                    (Some(step), _) => step.clone(),
-                    (None, Some(_)) if larger.is_some() => larger.expect("just checked"),
-                    (None, Some(rng)) if has_time => {
-                        let model = program.steps.last().filter(|_| probed < PROBES.start / 2);
-                        model
-                            .and_then(|model| model.variant(rng))
-                            .unwrap_or_else(|| Step::random(self.protocol, rng))
-                    }
-                    _ => break,
-                };
-                let cost = catch_unwind(AssertUnwindSafe(|| execution.step(&step)));
-                has_panicked = cost.is_err();
-                costs.push(cost.unwrap_or_else(|_| Cost { name: "panic".into(), ..Cost::default() }));
-                steps.push(step);
-            }
-            let Execution { node, recording, spent, .. } = execution;
-            let longest = node.turns.iter().map(|turn| turn.cpu).max().unwrap_or_default();
-            let program = Program { is_guarded: program.is_guarded, steps };
-            Outcome { program, costs, recording, turns: node.turns.len(), longest, spent, has_panicked }
-        })
+    fn setup(&self, Start { is_guarded, is_large }: Start) -> Setup {
+        Setup { is_guarded, keys: is_large.then_some((self.protocol, self.args.keys)), ..Setup::default() }
     }
 
-    /// Returns the step with more repetitions if a full round of such input might exceed the limit.
-    fn amplified(&self, step: &Step, cost: &Cost) -> Option<Step> {
+    fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
+        let setup = self.setup(program.start);
+        let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
+        let in_child = |reporter: &child::Reporter| {
+            self.args.bug.iter().filter(|_| !matches!(mode, Mode::WithoutBug)).for_each(Planted::enable);
+            let file = if let Mode::Record(file) = mode { Some(file) } else { None };
+            let mut execution = Execution::new(&mut node, setup.is_guarded, self.meter, reporter, file);
+            if self.protocol.writer() == Protocol::Consul {
+                execution.fill_catalog();
+            }
+            let steps = program
+                .steps
+                .iter()
+                .map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
+            let last = steps.fold(None, |_, last| Some(last));
+            if let Mode::Probe(seed) = mode {
+                self.probe(&mut execution, program.start, last, &mut Rng::new(seed));
+            }
+            execution.broken.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
+        };
+        // SAFETY: the cost search starts no threads.
+        let (reports, time) = unsafe { child::run(in_child) };
+        self.nodes.insert(setup, node);
+        self.children_time += time;
+        let mut outcome = Outcome::default();
+        outcome.program.start = program.start;
+        for report in reports {
+            match report {
+                Report::Begun(step, name, sample) => {
+                    outcome.program.steps.push(step);
+                    outcome.costs.push(Cost { name, ..Cost::default() });
+                    outcome.samples.push(sample);
+                }
+                Report::Ended(cost) => *outcome.costs.last_mut().expect("the step has begun") = cost,
+                Report::Found(finding) => outcome.finding = Some(finding),
+            }
+        }
+        outcome
+    }
+
+    fn probe(&self, execution: &mut Execution<'_>, start: Start, last: Option<(&Step, Cost)>, rng: &mut Rng) {
+        let end = if last.is_some() { execution.spent * 2 } else { Duration::MAX };
+        // Repetitions tend to use up the rest of the execution's time.
+        let may_amplify = last.is_some() && rng.chance(0.25);
+        let amplified = |step: &Step, cost: &Cost| self.amplified(start, step, cost, may_amplify);
+        let mut next = last.as_ref().and_then(|(step, cost)| amplified(step, cost));
+        // Long texts are slow to generate, so only the first probes have them. The others explore the state that these leave.
+        let long_until =
+            execution.spent + BUDGET.mul_f64(rng.unit().powi(if start.is_large { 6 } else { 1 }));
+        for nth in 0..PROBES.end {
+            if execution.has_ended() || next.is_none() && nth >= PROBES.start && execution.spent > end {
+                break;
+            }
+            let model = last.as_ref().filter(|_| nth < VARIANTS);
+            let step = next.or_else(|| model?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
+                let step = Step::random(self.weights.choose(start.is_large, rng), &self.sizes, rng);
+                if execution.spent > long_until { step.with_short_texts() } else { step }
+            });
+            next = amplified(&step, &execution.step(&step));
+        }
+    }
+
+    /// Returns the step with more repetitions if it is the worst of its kind so far, and more of it might break a rule.
+    fn amplified(&self, start: Start, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent)?;
         let is_slow = cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
-        // A call that adds records may get slower with each of them. Half of these calls are tried.
-        let grows = cost.added > call.times as u64 && call.seed.is_multiple_of(2);
-        call.times *= (factor + 1).min(8);
-        (factor > 0 && (is_slow || grows) && call.times <= ROUND_BYTES / 8).then_some(Step::Call(call))
+        // A call that adds records may get slower with each of them.
+        let grows = factor > 0 && cost.added > call.times as u64;
+        let holds_memory = cost.growth() > cost.requests * ROUND_BYTES + 8 * cost.logged;
+        let serves_stranger = Rule::WorkWithoutPermission.load(cost, self.meter.limit) > 0.0;
+        call.times = cost.requests * 8;
+        let is_promising = (has_time && (is_slow || grows || holds_memory) || serves_stranger)
+            && call.times <= self.sizes.most.min(8192);
+        (is_promising && self.population.is_progress(start, step, cost)).then_some(Step::Call(call))
     }
 
-    /// Records a long turn as a finding if replays confirm it. The probes begin at step `first_probe`.
-    fn examine(&mut self, outcome: Outcome, first_probe: usize) -> Result<(), String> {
-        let (limit, bug) = (self.meter.limit, self.args.bug);
-        let measure =
-            |outcome: &Outcome, bug, limit| outcome.recording.longest_turn(bug, Some(outcome.turns), limit);
-        // A planted bug counts as found only if the same input is much cheaper without the bug.
-        let is_relevant = |outcome: &Outcome, cpu: Duration| {
-            bug.is_none() || measure(outcome, None, Duration::MAX).cpu < limit.min(cpu / 3)
+    /// A repeatable execution continues after a long turn, so that noise does not change the search.
+    fn end_at_long_turn(&self, outcome: &mut Outcome) {
+        if outcome.finding.is_none()
+            && let Some(at) = outcome.costs.iter().position(|cost| cost.slowest.0 > self.meter.limit)
+        {
+            outcome.costs.truncate(at + 1);
+            outcome.program.steps.truncate(at + 1);
+            outcome.finding = Some(Finding::Exceeded(Rule::Turn));
+        }
+    }
+
+    fn reproduce(&mut self, program: &Program, signature: &str) -> Option<Outcome> {
+        let mut outcome = self.execute(program, Mode::Repeat);
+        self.end_at_long_turn(&mut outcome);
+        (outcome.signature()? == signature).then_some(outcome)
+    }
+
+    /// A planted bug counts as found only if the same steps break no rule without it, and cost less than half as much.
+    fn is_due_to_bug(&mut self, outcome: &Outcome) -> bool {
+        if self.args.bug.is_none() {
+            return true;
+        }
+        let control = self.execute(&outcome.program, Mode::WithoutBug);
+        let is_cheaper = match (&outcome.finding, outcome.costs.last(), control.costs.last()) {
+            (Some(Finding::Exceeded(rule)), Some(with), Some(without)) => {
+                2.0 * rule.load(without, self.meter.limit) < rule.load(with, self.meter.limit)
+            }
+            _ => true,
         };
-        if !is_relevant(&outcome, outcome.longest) || measure(&outcome, bug, Duration::MAX).cpu <= limit {
-            return Ok(());
-        }
-        let (name, longest) = (outcome.last_name(), outcome.longest);
-        let outcome = self.shrink(outcome, first_probe);
-        let turn = measure(&outcome, bug, limit);
-        if turn.cpu <= limit || !is_relevant(&outcome, turn.cpu) {
-            return Ok(());
-        }
-        self.examined.insert(name, longest);
-        self.record(&outcome, turn)
+        control.finding.is_none() && control.costs.len() == outcome.costs.len() && is_cheaper
     }
 
-    /// Removes steps and resets sizes while the turn stays nearly as long.
-    fn shrink(&self, mut best: Outcome, first_probe: usize) -> Outcome {
-        let enough = self.meter.limit.max(best.longest / 2);
-        let attempt = |best: &mut Outcome, change: &dyn Fn(&mut Vec<Step>) -> Option<()>| {
+    /// Removes ever shorter runs of steps while the finding remains.
+    fn shrink(&mut self, mut best: Outcome, signature: &str) -> Outcome {
+        let (mut at, mut length) = (0, best.program.steps.len());
+        for _ in 0..SHRINKS_MAX {
+            let last = best.program.steps.len().saturating_sub(1);
+            if at >= last {
+                (at, length) = (0, if length > 1 { length.min(last).div_ceil(2) } else { 0 });
+            }
+            if length == 0 {
+                break;
+            }
             let mut program = best.program.clone();
-            let outcome = change(&mut program.steps).map(|()| self.execute(&program, None));
-            if let Some(outcome) = outcome.filter(|outcome| outcome.longest > enough && !outcome.has_panicked)
-            {
-                *best = outcome;
+            program.steps.drain(at..last.min(at + length));
+            match self.reproduce(&program, signature) {
+                Some(outcome) => best = outcome,
+                None => at += length,
             }
-        };
-        let remove = |steps: &mut Vec<Step>, from: usize, end: usize| {
-            let range = from..end.min(steps.len().saturating_sub(1));
-            (!range.is_empty()).then(|| drop(steps.drain(range)))
-        };
-        attempt(&mut best, &|steps| remove(steps, 0, usize::MAX));
-        attempt(&mut best, &|steps| remove(steps, first_probe, usize::MAX));
-        for at in (0..first_probe).rev() {
-            attempt(&mut best, &|steps| remove(steps, at, at + 1));
         }
-        attempt(&mut best, &|steps| match steps.last_mut()? {
-            Step::Call(call) if call.times > 1 => {
-                call.times = 1;
-                Some(())
-            }
-            _ => None,
-        });
         best
     }
 
-    fn record(&mut self, outcome: &Outcome, turn: Turn) -> Result<(), String> {
-        let name = outcome.last_name();
-        if self.findings.get(&name).is_some_and(|known| known.cpu > turn.cpu) {
-            return Ok(());
+    fn record(&mut self, outcome: &Outcome, signature: &str) -> Result<(), String> {
+        if let Some(Finding::Panic { message, .. }) = &outcome.finding {
+            println!("  {message}");
         }
-        println!("finding after {}: {name}: {turn}", self.progress());
-        let steps = outcome.program.steps.iter().zip(&outcome.costs);
-        for (at, (step, Cost { name, sent, received, sample, .. })) in steps.enumerate() {
-            if at < 5 || at + 1 == outcome.costs.len() {
-                let sample: String = sample
-                    .iter()
-                    .map(|&byte| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' })
-                    .collect();
-                println!("  {at}. {name} ({step}; {sent} bytes sent, {received} received) {sample}");
+        println!("  {}", outcome.program.start);
+        let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.samples);
+        for (at, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
+            println!("  {at}. {} ({step}) {sample}", cost.name);
+            if !cost.total.is_zero() {
+                println!("     {cost}");
             }
         }
-        if let Some(directory) = &self.args.keep {
-            let words: Vec<&str> =
-                name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
-            let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
-            let written = std::fs::create_dir_all(directory)
-                .and_then(|()| std::fs::write(&path, outcome.recording.encode()?));
-            written.map_err(|why| format!("cannot write {}: {why}; check --keep", path.display()))?;
-        }
-        self.findings.insert(name, turn);
-        Ok(())
+        let Some(directory) = &self.args.keep else { return Ok(()) };
+        let words: Vec<&str> =
+            signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
+        let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
+        let written =
+            std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
+        written.map_err(|why| format!("cannot write {}: {why}; check --keep", path.display()))
+    }
+
+    fn write_recording(&mut self, program: &Program, path: &Path) -> io::Result<()> {
+        let mut plain = tempfile::tempfile()?;
+        recording::write_setup(&plain, self.setup(program.start))?;
+        self.execute(program, Mode::Record(&plain));
+        plain.rewind()?;
+        let mut out = GzEncoder::new(File::create(path)?, Compression::default());
+        io::copy(&mut plain, &mut out)?;
+        out.try_finish()
     }
 
     fn progress(&self) -> String {
-        let cpu = cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID).as_secs_f64();
-        format!(
-            "{} s of wall time, {cpu:.1} s of CPU time, {} executions",
-            self.start.elapsed().as_secs(),
-            self.executions
-        )
+        format!("{:.1} s of CPU time, {} executions", self.cpu_time().as_secs_f64(), self.executions)
     }
 
     fn report(&self) {
         if !self.meter.is_repeatable && self.args.bug.is_none() {
             self.population.report();
         }
-        let names = self.protocol.client().names();
+        let names = self.protocol.client(false).names();
         let covered = names.iter().filter(|name| self.population.has(name)).count();
         println!("{}, {covered} of {} calls, {} findings", self.progress(), names.len(), self.findings.len());
-        self.findings.iter().for_each(|(name, turn)| println!("  {name}: {turn}"));
+        self.findings.iter().for_each(|signature| println!("  {signature}"));
     }
 }

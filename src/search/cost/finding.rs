@@ -1,0 +1,88 @@
+//! The rules that a step must not break.
+
+use std::fmt;
+use std::time::Duration;
+
+use quorate_harness::Protocol;
+use quorate_harness::fixture::MEMORY;
+use serde::{Deserialize, Serialize};
+
+use super::execution::Cost;
+
+/// The bytes that the log may grow during a step without permission. The node also writes on its own.
+const LOGGED_MAX: usize = 256 << 10;
+/// The CPU time for rejecting one request, and for each byte of it or of the response.
+const PER_REQUEST: Duration = Duration::from_micros(250);
+const PER_BYTE: Duration = Duration::from_nanos(250);
+
+/// Calls whose names contain one of these need no permission: logins, and etcd's API version 2.
+const OPEN_CALLS: [&str; 4] = ["Auth/Authenticate", "auth/authenticate", "acl/login", " /v2/"];
+
+/// Whether a guarded node should reject this call from a stranger. ZooKeeper lets every client open a session and write.
+pub fn needs_permission(protocol: Protocol, name: &str) -> bool {
+    !matches!(protocol, Protocol::Zk | Protocol::Http2) && !OPEN_CALLS.iter().any(|open| name.contains(open))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rule {
+    Memory,
+    Turn,
+    /// A write that changes nothing can be repeated forever, and all other writes wait for it.
+    WastedWrite,
+    WorkWithoutPermission,
+    LogWithoutPermission,
+}
+
+impl Rule {
+    pub const ALL: [Rule; 5] = [
+        Rule::Memory,
+        Rule::Turn,
+        Rule::WastedWrite,
+        Rule::WorkWithoutPermission,
+        Rule::LogWithoutPermission,
+    ];
+
+    /// The share of this rule's limit that a step has used. `limit` is the limit of one turn.
+    pub fn load(self, cost: &Cost, limit: Duration) -> f64 {
+        match self {
+            Rule::Memory => cost.peak as f64 / MEMORY as f64,
+            Rule::Turn => cost.longest.div_duration_f64(limit),
+            Rule::WastedWrite => {
+                let excess = cost.wasted.saturating_sub(PER_BYTE * cost.sent as u32);
+                excess.checked_div(cost.requests as u32).unwrap_or_default().div_duration_f64(limit)
+            }
+            _ if !cost.lacks_permission => 0.0,
+            Rule::WorkWithoutPermission => {
+                let allowed =
+                    PER_REQUEST * cost.requests as u32 + PER_BYTE * (cost.sent + cost.received) as u32;
+                cost.total.saturating_sub(allowed).div_duration_f64(limit)
+            }
+            Rule::LogWithoutPermission => cost.logged as f64 / LOGGED_MAX as f64,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Finding {
+    Panic {
+        place: String,
+        message: String,
+    },
+    /// A signal ended the process: it has exhausted its stack, its memory or its CPU time.
+    Killed(String),
+    Exceeded(Rule),
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Finding::Panic { place, .. } => write!(f, "panic at {place}"),
+            Finding::Killed(status) => write!(f, "ended by {status}"),
+            Finding::Exceeded(Rule::Memory) => write!(f, "too much memory"),
+            Finding::Exceeded(Rule::Turn) => write!(f, "long turn"),
+            Finding::Exceeded(Rule::WastedWrite) => write!(f, "long write without effect"),
+            Finding::Exceeded(Rule::WorkWithoutPermission) => write!(f, "work without permission"),
+            Finding::Exceeded(Rule::LogWithoutPermission) => write!(f, "logged without permission"),
+        }
+    }
+}

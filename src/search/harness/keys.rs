@@ -1,0 +1,74 @@
+//! Builds a large state through the doors.
+
+use quorate_base::Rng;
+use quorate_calls::COUNTER;
+use quorate_doors::zk::wire::framed;
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::op;
+use quorate_wire::client::Grpc;
+use quorate_wire::protobuf::put_field;
+
+use crate::fixture::consul_put;
+use crate::{Event, Node, Protocol};
+
+/// The prefixes of the keys, and their shares in percent.
+const PREFIXES: [(&str, usize); 3] = [("a", 45), ("b", 50), ("y", 5)];
+const KEYS_PER_REQUEST: usize = 100;
+
+/// Writes at least `count` keys, such as `a/1000000`, into the realm of `protocol`.
+pub fn write(node: &mut Node, protocol: Protocol, count: usize) {
+    let mut keys = Vec::new();
+    for (prefix, share) in PREFIXES {
+        keys.push(prefix.to_owned());
+        keys.extend((COUNTER..).take(count * share / 100).map(|nth| format!("{prefix}/{nth}")));
+    }
+    let (slot, mut grpc) = (0, Grpc::default());
+    let (protocol, bytes) = match protocol.writer() {
+        Protocol::Zk => (Protocol::Zk, protocol.client(false).connect(&mut Rng::new(0))),
+        Protocol::Consul => (Protocol::Consul, Vec::new()),
+        _ => (Protocol::Etcd, grpc.connect()),
+    };
+    node.play_all([Event::Connect { slot, protocol, is_stranger: false }, Event::Bytes { slot, bytes }]);
+    for keys in keys.chunks(KEYS_PER_REQUEST) {
+        let mut bytes = Vec::new();
+        match protocol {
+            Protocol::Zk => keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, out))),
+            Protocol::Consul => {
+                let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"dmFsdWU="}}}}"#);
+                bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
+            }
+            _ => _ = grpc.call(&mut bytes, "/etcdserverpb.KV/Txn", &etcd_puts(keys)),
+        }
+        node.play_all([Event::Bytes { slot, bytes }]);
+    }
+    node.play_all([Event::Close { slot }]);
+    assert!(
+        node.stored().0 >= count as u64,
+        "the node rejected the keys: {}",
+        node.output[&slot].escape_ascii()
+    );
+}
+
+fn zk_create(key: &str, out: &mut Vec<u8>) {
+    out.put_i32(1);
+    out.put_i32(op::CREATE);
+    out.put_bytes(format!("/{key}").as_bytes());
+    out.put_bytes(b"value");
+    out.put_i32(1); // One ACL entry, with all permissions.
+    out.put_i32(31);
+    out.put_bytes(b"world");
+    out.put_bytes(b"anyone");
+    out.put_i32(0);
+}
+
+fn etcd_puts(keys: &[String]) -> Vec<u8> {
+    let mut txn = Vec::new();
+    for key in keys {
+        let (mut put, mut operation) = (Vec::new(), Vec::new());
+        put_field(&mut put, 1, key.as_bytes());
+        put_field(&mut put, 2, b"value");
+        put_field(&mut operation, 2, &put);
+        put_field(&mut txn, 2, &operation);
+    }
+    txn
+}

@@ -1,0 +1,13 @@
+//! One node with all of its real stages in one thread, for the cost search and the fuzzers. `../README.md` describes both.
+//!
+//! Start with [`Node`], which takes [`Event`]s and measures each [`Turn`].
+
+pub mod fixture;
+pub mod fuzz;
+pub mod heap;
+mod keys;
+mod node;
+mod ports;
+
+pub use fixture::{Protocol, Setup};
+pub use node::{Event, Node, ROUND_BYTES, Turn, cpu_time};

@@ -1,0 +1,137 @@
+//! The network and the disk of the node. The disk keeps sparse files in memory and completes each request at once.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use quorate_base::ports::{Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Media, Net};
+use quorate_base::{Block, BlockMut, ConnId, Nanos, PAGE};
+use quorate_pipeline::station::Ports;
+
+use crate::heap;
+
+#[derive(Default)]
+pub struct MemoryPorts {
+    pub now: Nanos,
+    /// The sends that have not completed.
+    pub sends: Vec<(ConnId, Vec<u8>)>,
+    pub dials: Vec<u64>,
+    pub paused: BTreeMap<ConnId, bool>,
+    pub sent_bytes: usize,
+    pub logged_bytes: usize,
+    pub completions: Vec<DiskEvent>,
+    lengths: BTreeMap<File, u64>,
+    /// By file and offset. They do not count as memory of the node.
+    pages: BTreeMap<(File, u64), Box<[u8]>>,
+}
+
+impl MemoryPorts {
+    fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
+        self.lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
+        let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
+        heap::exclude(|| self.pages.extend(pages.map(|(at, page)| ((file, at), page.into()))));
+    }
+
+    fn erase(&mut self, file: File, range: Range<u64>) {
+        heap::exclude(|| self.pages.extract_if((file, range.start)..(file, range.end), |_, _| true).count());
+    }
+}
+
+impl Ports for MemoryPorts {
+    fn wall_ms(&self) -> u64 {
+        self.now.as_millis()
+    }
+}
+
+impl Net for MemoryPorts {
+    fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
+        self.sent_bytes += buffer.len();
+        self.sends.push((conn, buffer));
+    }
+
+    fn pause(&mut self, conn: ConnId, paused: bool) {
+        self.paused.insert(conn, paused);
+    }
+
+    fn close(&mut self, conn: ConnId) {
+        self.paused.remove(&conn);
+    }
+
+    fn dial(&mut self, token: u64, _: SocketAddr) {
+        self.dials.push(token);
+    }
+
+    fn send_datagrams(&mut self, _: Listener, all: &Datagrams) {
+        self.sent_bytes += all.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
+    }
+}
+
+impl Disk for MemoryPorts {
+    fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
+        if let File::Segment(_) = file {
+            self.logged_bytes += block.len();
+        }
+        self.store(file, offset, block.padded());
+        self.completions.push(DiskEvent::Written { token, result: Ok(()) });
+    }
+
+    fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
+        let mut block = BlockMut::zeroed(len);
+        let result = Media::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+        self.completions.push(DiskEvent::Read { token, result });
+    }
+
+    fn create(&mut self, token: u64, file: File, len: u64) {
+        let result = Media::create(self, file, len);
+        self.completions.push(DiskEvent::Created { token, result });
+    }
+
+    fn end(&mut self, token: u64, file: File, len: u64) {
+        self.erase(file, len..u64::MAX);
+        self.lengths.insert(file, len);
+        self.completions.push(DiskEvent::Written { token, result: Ok(()) });
+    }
+
+    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        ranges.into_iter().for_each(|range| self.erase(file, range));
+        self.completions.push(DiskEvent::Written { token, result: Ok(()) });
+    }
+
+    fn remove(&mut self, token: u64, file: File) {
+        let result = Media::remove(self, file);
+        self.completions.push(DiskEvent::Removed { token, result });
+    }
+}
+
+impl Media for MemoryPorts {
+    fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
+        Ok(self.lengths.clone().into_iter().collect())
+    }
+
+    fn read(&mut self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
+        if self.lengths.get(&file).is_none_or(|length| offset + into.len() as u64 > *length) {
+            return Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() });
+        }
+        for (at, into) in (offset..).step_by(PAGE).zip(into.chunks_mut(PAGE)) {
+            into.copy_from_slice(self.pages.get(&(file, at)).map_or(&[0; PAGE], |page| page));
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
+        self.store(file, offset, block.padded());
+        Ok(())
+    }
+
+    fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
+        self.erase(file, 0..u64::MAX);
+        self.lengths.insert(file, len);
+        Ok(())
+    }
+
+    fn remove(&mut self, file: File) -> Result<(), DiskFault> {
+        self.erase(file, 0..u64::MAX);
+        self.lengths.remove(&file);
+        Ok(())
+    }
+}
