@@ -87,8 +87,13 @@ impl<T> fmt::Debug for Rx<T> {
 impl<T> Tx<T> {
     /// Slots free now. Only this sender fills them, so they stay free until it sends.
     pub fn room(&self) -> usize {
-        let is_heavy = self.load.as_ref().is_some_and(|load| load.bytes.load(Ordering::Relaxed) > load.most);
-        if self.waiting.is_empty() && !is_heavy { self.queue.capacity() - self.queue.len() } else { 0 }
+        let free = if self.waiting.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
+        match self.load.as_ref().map(|load| (load.bytes.load(Ordering::Relaxed), load.most)) {
+            Some((bytes, most)) if bytes > most => 0,
+            // Apply keeps the last slots for reads. It must keep bytes for them, too.
+            Some((bytes, most)) if bytes > most / 2 => free.min(2),
+            _ => free,
+        }
     }
 
     pub fn depth(&self) -> Depth
@@ -185,7 +190,9 @@ mod tests {
         tx.send(70);
         assert_eq!((tx.room(), rx.bytes()), (0, 130));
         rx.take();
-        assert_eq!((tx.room(), rx.bytes()), (7, 70));
+        assert_eq!((tx.room(), rx.bytes()), (2, 70));
+        rx.take();
+        assert_eq!(tx.room(), 8);
     }
 
     #[test]

@@ -190,6 +190,11 @@ impl<'a> Cx<'a> {
         self.pending.admits_from(self.link)
     }
 
+    /// Like `admits`, for a request that does not have to wait for the pending reads of this connection.
+    pub fn admits_write(&self) -> bool {
+        self.pending.admits()
+    }
+
     /// Fires `Door::on_alarm` early, as soon as the lane admits requests again.
     pub fn alarm_when_admitted(&mut self) {
         self.link.awaits_permit = true;

@@ -184,7 +184,9 @@ impl Session {
         // Each long range in progress holds a picture of the keys.
         let has_lists = conn.long.len() >= LISTS_MAX && method == Method::Range;
         let is_congested = conn.is_congested(cx) || has_lists && !within(message, range::END).is_empty();
-        if !method.is_stream() && (is_congested || !cx.admits()) {
+        let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
+        let is_admitted = if is_write { cx.admits_write() } else { cx.admits() };
+        if !method.is_stream() && (is_congested || !is_admitted) {
             self.park_message(stream, message, Phase::Parked);
             if is_congested {
                 cx.alarm_when_read()
@@ -194,7 +196,7 @@ impl Session {
             return;
         }
         let conn = self.conn();
-        conn.is_overdrawn |= method.is_stream() && !cx.admits();
+        conn.is_overdrawn |= method.is_stream() && !is_admitted;
         conn.counts.on_request(method, message.len());
         cx.user = conn.server.call(stream).map_or(0, |call| call.user);
         if method.sets_password() || is_unauthenticated(cx, cx.user) && method.logs_as_user() {

@@ -516,7 +516,8 @@ impl Session {
                 self.issued += 1;
                 true
             }
-            Step::Held(_) if !may => false,
+            // The next answer tries again.
+            Step::Held(_) if !may || self.asked > 0 && !cx.admits() => false,
             Step::Held(_) if next.is_scan && !door.scans.try_begin(cx.conn) => false,
             Step::Held(record) => {
                 let (record, is_scan) = (std::mem::take(record), next.is_scan);

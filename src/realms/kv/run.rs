@@ -28,6 +28,8 @@ pub(super) struct Run {
     pub since: u64,
     /// The records that the reads of the command have spanned so far.
     pub scanned: u64,
+    /// The bytes that its reads have copied, and then dropped after sorting.
+    pub dropped: usize,
 }
 
 impl Run {
@@ -42,8 +44,8 @@ impl Run {
         leases.clear();
         plan.clear();
         open.clear();
-        let scanned = if op == 0 { 0 } else { self.scanned };
-        Run { op, leases, plan, open, since, scanned, ..Run::default() }
+        let (scanned, dropped) = if op == 0 { (0, 0) } else { (self.scanned, self.dropped) };
+        Run { op, leases, plan, open, since, scanned, dropped, ..Run::default() }
     }
 }
 

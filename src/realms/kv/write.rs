@@ -534,7 +534,11 @@ impl Kv {
         });
         let from = sweep.next.take();
         let Some(gather) = &mut sweep.gather else { unreachable!("a range's sweep gathers") };
-        gather.full_at = REPLY_BYTES;
+        // Sorting can make a cut reply small enough to be replicated, so earlier levels must cut where they always did.
+        gather.full_at = match self.level >= crate::machine::LIMITS_LEVEL {
+            true => REPLY_BYTES.saturating_sub(run.dropped),
+            false => gather.full_at.min(REPLY_BYTES),
+        };
         let (next, full) = gather.slice(&self.store, range, from.as_deref(), at, visits, &mut effects.reply);
         *visits = visits.saturating_sub((effects.reply.len() - length) / BYTES_PER_VISIT);
         if next.is_some() && !full {
@@ -543,7 +547,9 @@ impl Kv {
             return Flow::Again;
         }
         if let Some(gather) = sweep.gather {
+            let gathered = effects.reply.len();
             gather.finish(range, next, self.now(run), &mut effects.reply);
+            run.dropped += gathered.saturating_sub(effects.reply.len());
         }
         Flow::Done
     }

@@ -38,8 +38,12 @@ impl Machine {
 
     /// See `Realm::query_wants`. A query that `user` may not ask needs no leaves.
     pub fn query_wants(&self, realm: u8, user: u32, query: &[u8], wants: &mut Wants) -> bool {
-        self.may_ask(realm, user, query, &mut 0).is_ok()
-            && self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants))
+        let before = wants.len();
+        let is_single = self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants));
+        if wants.len() > before && self.may_ask(realm, user, query, &mut 0).is_err() {
+            wants.truncate(before);
+        }
+        is_single
     }
 
     pub fn registers(&self) -> &Registers {

@@ -59,6 +59,8 @@ fn headers(object: &Map<String, Value>) -> Vec<(String, String)> {
     // A line break in a header could inject another request.
     let is_one_line =
         |(name, value): &(String, String)| !format!("{name}{value}").contains(['\r', '\n', '\0']);
+    // A check must not pass for a client agent or another datacenter.
+    let all = all.filter(|(name, _)| !name.to_ascii_lowercase().contains("x-quorate-"));
     all.flat_map(each).filter(is_one_line).collect()
 }
 

@@ -296,3 +296,19 @@ fn the_values_that_a_transaction_keeps_count_towards_its_size() {
     while kv.apply(&at, &command, &mut effects) == Flow::Again {}
     assert_eq!(Reply::take(&mut &effects.reply[..]).unwrap().status, Status::TooLarge);
 }
+
+#[test]
+fn sorted_ranges_share_one_limit_from_the_level_that_has_it() {
+    let mut kv = Kv::new();
+    (0..3).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 600_000])));
+    let read = Step::Range(Range { sort: Sort::Value, limit: 1, ..all(flag::KEYS_ONLY) });
+    let payload = Op::Txn(Txn { nodes: vec![Node { then: vec![read; 3], ..Node::default() }] }).encode();
+    let command = Command { envelope: Envelope { kind: WRITE, ..Envelope::default() }, payload: &payload };
+    for (level, expected) in [(3, [true; 3]), (4, [false, false, true])] {
+        let mut effects = Effects::of(true);
+        while kv.apply(&Stamp { level, ..Stamp::default() }, &command, &mut effects) == Flow::Again {}
+        let mut steps = Reply::take(&mut &effects.reply[..]).unwrap().body;
+        let is_cut = [(); 3].map(|()| Reply::take(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
+        assert_eq!(is_cut, expected, "level {level}");
+    }
+}
