@@ -141,6 +141,17 @@ impl State {
         errors
     }
 
+    /// Whether a `WRITE` has only operations that need no permission because they change nothing. It need not be logged.
+    pub fn is_no_op(&self, payload: &[u8]) -> bool {
+        let mut fields = Fields(payload);
+        matches!(ops::take_head(&mut fields), Some((0, Some(_))))
+            && std::iter::from_fn(|| Op::take(&mut fields)).all(|op| match op {
+                Op::End(id) => self.session(&id).is_none(),
+                Op::Node(Verb::Set, node) => self.has_node(&node),
+                _ => false,
+            })
+    }
+
     /// The name of a node as it was registered. Lookups ignore case, but rules do not.
     pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
         self.node(node).map_or(node, |node| node.name)

@@ -124,13 +124,15 @@ impl Session {
         match planned.check_size(PAYLOAD_MAX).and(plan) {
             Ok(Plan::Commit(finish)) => {
                 let denials = state.map(|state| state.denials(&planned.payload)).unwrap_or_default();
-                if !denials.is_empty() {
-                    // The permission may have just been granted through another node.
+                if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&planned.payload)) {
+                    // A write through another node may have just changed that.
                     if !request.is_retry {
                         return self.retry_linearizable(cx, request);
                     }
-                    let (applied, mut reply) =
-                        (Applied { done: true, body: &denials, refused: true }, Reply::default());
+                    let (applied, mut reply) = (
+                        Applied { done: true, body: &denials, refused: !denials.is_empty() },
+                        Reply::default(),
+                    );
                     let result = finish(&request, &applied, &mut reply).map(|()| Progress::Done);
                     return self.finish(lane, cx, request, reply, result);
                 }

@@ -81,6 +81,9 @@ fn a_denied_write_does_not_enter_the_log() {
         assert!(status == expected && text.contains("Permission denied"), "{request}: {status} {text}");
         assert!(world.logged.is_empty(), "{request}");
     }
+    let unknown = "PUT /v1/session/destroy/11111111-1111-1111-1111-111111111111";
+    assert_eq!(ask(&mut world, conn, unknown, "").1, "true");
+    assert!(world.logged.is_empty());
 }
 
 #[test]
