@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn every_status_code_round_trips() {
         let known = (0..100).filter_map(Status::from_code).count();
-        assert_eq!(known, 41, "a status is missing in from_code's list");
+        assert_eq!(known, 42, "a status is missing in from_code's list");
         assert_eq!(
             Status::from_code(Status::PermissionNotGranted as u16),
             Some(Status::PermissionNotGranted)
