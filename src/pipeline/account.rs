@@ -55,7 +55,7 @@ impl Account {
         }
     }
 
-    /// What the connections of a lane may hold whatever the other lanes do. Together they have three quarters of the limit.
+    /// What the connections of a lane may always hold. Together they have three quarters of the limit.
     pub(crate) fn share(&self) -> usize {
         self.limit / 4 * 3 / self.lanes.len()
     }

@@ -118,7 +118,7 @@ impl Connections {
         }
     }
 
-    /// Marks the reads of closed connections, so that other clients do not wait for replies that nobody receives.
+    /// Marks the reads of closed connections, so that other clients do not wait for their replies.
     pub(super) fn abandon_reads(&mut self) {
         if self.now < self.memory.search_at
             || !std::mem::take(&mut self.memory.has_closed)
