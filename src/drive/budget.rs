@@ -7,7 +7,7 @@ mod heap;
 
 use std::path::Path;
 
-pub use heap::{Counting, age};
+pub use heap::{Counting, age, count_in_batches};
 use quorate_pipeline::node::Tuning;
 
 /// The least budget with which a node can work.

@@ -47,6 +47,7 @@ impl Threads {
             if let Some(core) = core {
                 pin_to(core);
             }
+            crate::budget::count_in_batches();
             let ended = super::run(runtime, setup, make());
             // When one loop ends, all must: `wait` receives this signal like an operator's TERM.
             // SAFETY: the signal goes to this process.

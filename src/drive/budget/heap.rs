@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A thread adds its count to the total when it has changed by this much.
+/// An event loop adds its count to the total when it has changed by this much.
 const BATCH: i64 = 32 << 10;
 /// Allocations from this size on are *large*: batches, strips, blocks of the history.
 const LARGE: usize = 32 << 10;
@@ -27,6 +27,13 @@ static SPARES: Mutex<Spares> = Mutex::new(Spares::new(0));
 
 thread_local! {
     static UNCOUNTED: Cell<i64> = const { Cell::new(0) };
+    static UNCOUNTED_MAX: Cell<i64> = const { Cell::new(0) };
+}
+
+/// Lets this thread update the shared count in batches. A thread's last batch is lost when it exits, so only threads that run as
+/// long as the process may call this.
+pub fn count_in_batches() {
+    UNCOUNTED_MAX.set(BATCH);
 }
 
 /// Freed blocks, the oldest first, each as its address and its usable size.
@@ -89,7 +96,7 @@ unsafe fn count(sign: i64, at: *mut u8, size: usize) {
         return;
     }
     let mut sum = UNCOUNTED.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
-    if sum.abs() >= BATCH {
+    if sum.abs() >= UNCOUNTED_MAX.get() {
         ALLOCATED[0].fetch_add(std::mem::take(&mut sum), Ordering::Relaxed);
     }
     UNCOUNTED.set(sum);
@@ -254,5 +261,17 @@ mod tests {
         // SAFETY: see above.
         live.into_iter().for_each(|(at, layout, _)| unsafe { Counting.dealloc(at, layout) });
         assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), spares().bytes as i64);
+
+        // A short-lived thread frees what this thread has allocated.
+        let layout = Layout::new::<[u8; 30_000]>();
+        for _ in 0..10 {
+            // SAFETY: the size is not zero.
+            let address = unsafe { Counting.alloc(layout) }.expose_provenance();
+            // SAFETY: the block has this layout, and is freed once.
+            let free =
+                move || unsafe { Counting.dealloc(std::ptr::with_exposed_provenance_mut(address), layout) };
+            std::thread::spawn(free).join().unwrap();
+        }
+        assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < BATCH, "the count drifts");
     }
 }
