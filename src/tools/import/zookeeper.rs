@@ -25,9 +25,8 @@ pub struct Args {
     /// Whether sessions and their ephemeral nodes are kept, so that clients can resume them, or dropped.
     #[arg(long, value_enum, default_value = "keep")]
     sessions: Sessions,
-    /// Accept a log without a snapshot before it.
-    #[arg(long)]
-    trust_empty: bool,
+    #[command(flatten)]
+    overrides: Overrides,
     /// The node's configuration file.
     #[arg(long)]
     config: Option<PathBuf>,
@@ -36,6 +35,16 @@ pub struct Args {
     zoo_cfg: Option<PathBuf>,
     #[command(flatten)]
     keys: config::Args,
+}
+
+#[derive(Clone, Copy, Default, clap::Args)]
+pub struct Overrides {
+    /// Accept a log without a snapshot before it.
+    #[arg(long)]
+    trust_empty: bool,
+    /// Accept a log in which transactions are missing. Their changes are lost.
+    #[arg(long)]
+    allow_gaps: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -55,7 +64,7 @@ pub fn run(args: Args) -> Result<(), String> {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
     let logs = args.datalogdir.as_deref().unwrap_or(&args.datadir);
-    let mut state = read(&args.datadir, logs, args.trust_empty, |line| eprintln!("{line}"))?;
+    let mut state = read(&args.datadir, logs, args.overrides, |line| eprintln!("{line}"))?;
     match args.sessions {
         Sessions::Keep => state.drop_orphans(),
         Sessions::Drop => state.drop_sessions(),
@@ -77,13 +86,13 @@ pub fn run(args: Args) -> Result<(), String> {
 pub fn read(
     data: &Path,
     logs: &Path,
-    trust_empty: bool,
+    overrides: Overrides,
     mut warn: impl FnMut(String),
 ) -> Result<State, String> {
     let (data, logs) = (inner(data), inner(logs));
     let mut state = match newest_snapshot(&data, &mut warn)? {
         Some(state) => state,
-        None if trust_empty => State::empty(),
+        None if overrides.trust_empty => State::empty(),
         None => {
             return Err(format!(
                 "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if \
@@ -96,18 +105,8 @@ pub fn read(
     let files = numbered(&logs, "log.")?;
     // The log continues in the last file that begins at or below the snapshot's end.
     let first = files.iter().rposition(|(zxid, _)| *zxid <= start.saturating_add(1)).unwrap_or(0);
-    if let Some((zxid, path)) = files.get(first)
-        && *zxid > start.saturating_add(1)
-        && start & 0xffff_ffff != 0
-        && zxid >> 32 == start >> 32
-    {
-        return Err(format!(
-            "{}: the log begins at zxid 0x{zxid:x} and the snapshot ends at 0x{start:x}; the transactions in between are missing",
-            path.display()
-        ));
-    }
     for (nth, (_, path)) in files.iter().enumerate().skip(first) {
-        replay(&mut state, path, nth + 1 == files.len(), &mut warn)?;
+        replay(&mut state, path, nth + 1 == files.len(), overrides, &mut warn)?;
     }
     if state.digest_holds() == Some(false) {
         warn(format!(
@@ -119,14 +118,36 @@ pub fn read(
     Ok(state)
 }
 
-fn replay(state: &mut State, path: &Path, last: bool, warn: &mut impl FnMut(String)) -> Result<(), String> {
+fn replay(
+    state: &mut State,
+    path: &Path,
+    last: bool,
+    overrides: Overrides,
+    warn: &mut impl FnMut(String),
+) -> Result<(), String> {
     let at = |why: Damaged| format!("{}: {why}", path.display());
     let bytes = std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let Some(mut log) = Log::open(&bytes).map_err(at)? else { return Ok(()) };
     loop {
         let offset = log.offset();
         match log.step().map_err(at)? {
-            Next::Entry(entry) => state.apply(&entry),
+            Next::Entry(entry) => {
+                // Zxids are consecutive within an epoch, and each epoch counts from 1.
+                let expected = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
+                if entry.zxid > expected {
+                    let gap = format!(
+                        "{}: offset {offset}: zxid 0x{:x} follows 0x{:x}; the transactions in between are missing",
+                        path.display(),
+                        entry.zxid,
+                        state.zxid
+                    );
+                    if !overrides.allow_gaps {
+                        return Err(format!("{gap}; use another server's data, or pass --allow-gaps"));
+                    }
+                    warn(gap);
+                }
+                state.apply(&entry);
+            }
             Next::End => return Ok(()),
             Next::Torn if last => {
                 warn(format!("{}: offset {offset}: the last entry was not finished", path.display()));

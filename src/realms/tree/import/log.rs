@@ -80,7 +80,7 @@ pub struct Log<'a> {
 impl<'a> Log<'a> {
     /// Returns `None` for an empty file, which ZooKeeper leaves if it stops before the first write.
     pub fn open(bytes: &'a [u8]) -> Result<Option<Log<'a>>, Damaged> {
-        if bytes.iter().take(HEAD).all(|&byte| byte == 0) {
+        if bytes.iter().all(|&byte| byte == 0) {
             return Ok(None);
         }
         let mut reader = Reader::new(bytes);
@@ -109,7 +109,7 @@ impl<'a> Log<'a> {
         let sum = i64::from_be_bytes(head[..8].try_into().expect("eight bytes"));
         let length = i32::from_be_bytes(head[8..].try_into().expect("four bytes"));
         if length == 0 {
-            return Ok(if sum == 0 { Next::End } else { Next::Torn });
+            return Ok(if rest.iter().all(|&byte| byte == 0) { Next::End } else { Next::Torn });
         }
         let Some((body, mark)) =
             usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length))

@@ -8,6 +8,7 @@ pub mod log;
 pub mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use log::{Entry, Txn};
 use quorate_base::Nanos;
@@ -39,7 +40,8 @@ impl Damaged {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     pub data: Option<Vec<u8>>,
-    pub acl: Vec<u8>,
+    /// Many znodes may share one large ACL.
+    pub acl: Rc<[u8]>,
     pub czxid: i64,
     pub mzxid: i64,
     pub ctime: i64,
@@ -72,6 +74,8 @@ pub struct State {
     pub applied: u64,
     /// The last digest that ZooKeeper logged, as (zxid, digest).
     pub digest: Option<(i64, u64)>,
+    /// The paths that each session has created. Some may have been deleted since, or belong to another session now.
+    ephemerals: BTreeMap<i64, BTreeSet<Vec<u8>>>,
 }
 
 impl Node {
@@ -102,6 +106,11 @@ pub fn owner_of(kind: Kind) -> i64 {
     }
 }
 
+/// The log calls the root "/", and a snapshot calls it "".
+fn key_of(path: &[u8]) -> &[u8] {
+    if path == b"/" { b"" } else { path }
+}
+
 fn parent_of(path: &[u8]) -> &[u8] {
     paths::split(path).0
 }
@@ -114,7 +123,7 @@ impl State {
         for (path, acl) in
             [("", &open), ("/zookeeper", &open), ("/zookeeper/quota", &open), ("/zookeeper/config", &open)]
         {
-            let node = Node { data: Some(Vec::new()), acl: acl.clone(), ..Node::default() };
+            let node = Node { data: Some(Vec::new()), acl: acl[..].into(), ..Node::default() };
             state.nodes.insert(path.as_bytes().to_vec(), node);
         }
         state
@@ -139,14 +148,14 @@ impl State {
             }
             Txn::Delete { path } => self.delete(path, entry.zxid),
             Txn::SetData { path, data, version } => {
-                if let Some(node) = self.nodes.get_mut(*path) {
+                if let Some(node) = self.nodes.get_mut(key_of(path)) {
                     node.data = data.map(<[u8]>::to_vec);
                     (node.version, node.mtime, node.mzxid) = (*version, entry.time, entry.zxid);
                 }
             }
             Txn::SetAcl { path, acl, version } => {
-                if let Some(node) = self.nodes.get_mut(*path) {
-                    (node.acl, node.aversion) = (acl.to_vec(), *version);
+                if let Some(node) = self.nodes.get_mut(key_of(path)) {
+                    (node.acl, node.aversion) = (acl[..].into(), *version);
                 }
             }
             Txn::Open { timeout_ms } => {
@@ -155,8 +164,8 @@ impl State {
             Txn::Close { paths } => {
                 self.sessions.remove(&entry.session);
                 // With a fuzzy snapshot, the logged paths and the session's znodes may differ. Delete both sets.
-                let own = self.nodes.iter().filter(|(_, node)| node.owner == entry.session);
-                let mut all: BTreeSet<Vec<u8>> = own.map(|(path, _)| path.clone()).collect();
+                let mut all = self.ephemerals.remove(&entry.session).unwrap_or_default();
+                all.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
                 all.extend(paths.iter().map(|path| path.to_vec()));
                 all.iter().for_each(|path| self.delete(path, entry.zxid));
             }
@@ -189,12 +198,12 @@ impl State {
             (parent.cversion, parent.pzxid) = (cversion, parent.pzxid.max(zxid));
         }
         if known {
-            self.nodes.get_mut(path).expect("just seen").acl = acl.to_vec();
+            self.nodes.get_mut(path).expect("just seen").acl = acl.into();
             return;
         }
         let node = Node {
             data: data.map(<[u8]>::to_vec),
-            acl: acl.to_vec(),
+            acl: acl.into(),
             czxid: zxid,
             mzxid: zxid,
             ctime: entry.time,
@@ -203,7 +212,15 @@ impl State {
             pzxid: zxid,
             ..Node::default()
         };
-        self.nodes.insert(path.to_vec(), node);
+        self.insert(path, node);
+    }
+
+    /// Returns the znode that had this path before.
+    fn insert(&mut self, path: &[u8], node: Node) -> Option<Node> {
+        if node.owner != 0 {
+            self.ephemerals.entry(node.owner).or_default().insert(path.to_vec());
+        }
+        self.nodes.insert(path.to_vec(), node)
     }
 
     fn delete(&mut self, path: &[u8], zxid: i64) {

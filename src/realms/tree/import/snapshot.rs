@@ -10,6 +10,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use super::{Damaged, Node, State, adler32, list_of};
 use crate::tree::jute::Reader;
@@ -41,12 +42,12 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
         let (id, timeout_ms) = (at.i64()?, at.i32()?);
         state.sessions.insert(id, timeout_ms);
     }
-    let mut lists: BTreeMap<i64, Vec<u8>> = BTreeMap::new();
+    let mut lists: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
     for _ in 0..at.i32()? {
         let number = at.i64()?;
         let offset = at.offset();
         let vector = at.reader.acl_vector().map_err(|why| Damaged::malformed(offset, why))?;
-        lists.insert(number, list_of(vector));
+        lists.insert(number, list_of(vector).into());
     }
     loop {
         let offset = at.offset();
@@ -57,7 +58,7 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
         let data = at.bytes()?.map(<[u8]>::to_vec);
         let list = at.i64()?;
         let acl = match list {
-            OPEN => list_of(None),
+            OPEN => list_of(None).into(),
             // An undefined ACL denies all access, unless the log replaces it.
             number => lists.get(&number).cloned().unwrap_or_default(),
         };
@@ -74,7 +75,7 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
             owner: at.i64()?,
             pzxid: at.i64()?,
         };
-        if state.nodes.insert(path.to_vec(), node).is_some() {
+        if state.insert(path, node).is_some() {
             return Err(Damaged::new(offset, format!("node {} twice", String::from_utf8_lossy(path))));
         }
     }

@@ -82,3 +82,12 @@ fn checksums_match_zookeeper() {
     crc.update(b"123456789");
     assert_eq!(!crc.0, 0xcbf4_3926);
 }
+
+#[test]
+fn the_log_changes_the_data_and_acl_of_the_root() {
+    let mut state = State::empty();
+    state.apply(&entry(1, 7, Txn::SetAcl { path: b"/", acl: CLOSED.to_vec(), version: 1 }));
+    state.apply(&entry(2, 7, Txn::SetData { path: b"/", data: Some(b"x"), version: 1 }));
+    let root = node(&state, "");
+    assert_eq!((&root.acl[..], root.data.as_deref()), (CLOSED, Some(&b"x"[..])));
+}

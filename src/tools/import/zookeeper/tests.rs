@@ -18,7 +18,7 @@ fn captured() -> PathBuf {
 
 fn imported(dir: &Path) -> Result<(State, Vec<String>), String> {
     let mut warnings = Vec::new();
-    let state = read(dir, dir, false, |line| warnings.push(line))?;
+    let state = read(dir, dir, Overrides::default(), |line| warnings.push(line))?;
     Ok((state, warnings))
 }
 
@@ -166,6 +166,7 @@ fn damaged_input_is_refused_with_file_and_offset() {
     let begin = 16 + 12;
     refused("log.11", &|bytes| bytes[begin + 30] ^= 1, &["offset 16", "checksum"]);
     refused("log.11", &|bytes| bytes[3] = b'X', &["offset 0", "not a ZooKeeper log"]);
+    refused("log.11", &|bytes| bytes[..16].fill(0), &["offset 0", "not a ZooKeeper log"]);
     let (zxid, warnings) = broken("log.11", &|bytes| bytes.truncate(bytes.len() - 40)).unwrap();
     assert!(zxid == 0x20 && warnings[0].contains("not finished"), "{warnings:?}");
 
@@ -180,6 +181,8 @@ fn damaged_input_is_refused_with_file_and_offset() {
     assert!(why.contains("log.1: offset") && why.contains("later files follow"), "{why}");
     // A missing file is an error, too.
     std::fs::remove_file(inner.join("log.1")).unwrap();
+    assert!(imported(dir.path()).map(drop).unwrap_err().contains("--allow-gaps"));
+    assert!(read(&inner, &inner, Overrides { allow_gaps: true, ..Overrides::default() }, drop).is_ok());
     std::fs::write(inner.join("snapshot.3"), std::fs::read(inner.join("snapshot.0")).unwrap()).unwrap();
     let why = imported(dir.path()).map(drop).unwrap_err();
     assert!(why.contains("the transactions in between are missing"), "{why}");
