@@ -3,12 +3,11 @@
 
 mod zookeeper;
 
-use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::tools::etcd_client::Caller;
+use crate::tools::private_file;
 use crate::tools::snapshot::publish;
 
 #[derive(clap::Subcommand)]
@@ -74,8 +73,7 @@ fn save(args: &Args, part: &Path) -> Result<u64, String> {
         .transpose()?;
     let mut caller = Caller::connect(endpoint, tls, user)?;
     let at = |why: io::Error| format!("{}: {why}", part.display());
-    let mut out =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(at)?;
+    let mut out = private_file::create(part).map_err(at)?;
     let length = caller.snapshot(|bytes| out.write_all(bytes).map_err(at))?;
     out.sync_all().map_err(at)?;
     Ok(length)

@@ -17,6 +17,7 @@ mod manual;
 mod member;
 mod moving;
 mod nodes;
+mod private_file;
 mod serve;
 mod snapshot;
 mod status;

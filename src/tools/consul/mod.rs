@@ -21,6 +21,7 @@ use quorate_doors::consul::VERSION;
 use quorate_drive as drive;
 use raw_settings::Stop;
 use settings::{Plan, Settings};
+use std::os::unix::fs::DirBuilderExt;
 
 use crate::tools::serve;
 
@@ -62,6 +63,11 @@ pub fn run(args: &[String]) -> Result<(), String> {
     serve::log(plan.config.log);
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
+    }
+    if plan.forgets {
+        // This fails if another user has prepared the directory.
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data);
+        created.map_err(|error| format!("cannot create {}: {error}", plan.config.data.display()))?;
     }
     settle(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();

@@ -272,7 +272,7 @@ impl Settings {
     pub fn plan(mut self, more: config::Args, cores: usize) -> Result<Plan, String> {
         let forgets = self.data.is_empty() && self.is_dev;
         if forgets {
-            let name = format!("quorate-consul-{}", std::process::id());
+            let name = format!("quorate-consul-{:016x}", quorate_drive::random());
             self.data = std::env::temp_dir().join(name).display().to_string();
         }
         if self.data.is_empty() {

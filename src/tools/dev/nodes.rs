@@ -3,7 +3,6 @@
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -15,6 +14,7 @@ use quorate_drive::admin::token;
 use quorate_drive::config;
 
 use crate::tools::dev::at;
+use crate::tools::private_file;
 use crate::tools::serve;
 
 /// The doors and the ports that every node has, with the port numbers of the first node.
@@ -153,7 +153,7 @@ impl Cluster {
         let secret = dir.join("peer.secret");
         if !members.is_empty() {
             let drawn: String = (0..4).map(|_| format!("{:016x}", drive::random())).collect();
-            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&secret);
+            let file = private_file::create(&secret);
             file.and_then(|mut file| writeln!(file, "{drawn}")).map_err(|e| at(&secret, e))?;
         }
         for node in self.nodes.iter().rev() {

@@ -1,8 +1,6 @@
 //! Writes an archive for support. Secrets are removed from all its files.
 
-use std::fs::OpenOptions;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use quorate_drive::config::Config;
@@ -10,6 +8,7 @@ use quorate_wire::tar;
 use serde_json::{Value, json};
 
 use super::secrets::Scrubber;
+use crate::tools::private_file;
 
 /// Only the end of a log file is included.
 const LOG_MAX: usize = 16 << 20;
@@ -48,7 +47,6 @@ pub fn write(
         archive.resize(archive.len() + tar::padding(text.len() as u64), 0);
     }
     archive.extend_from_slice(&tar::END);
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(to);
+    let file = private_file::create(to);
     file.and_then(|mut file| file.write_all(&archive)).map_err(|why| of(to, why))
 }

@@ -1,12 +1,13 @@
 //! Makes self-signed certificates for servers that have none. They encrypt connections, but do not authenticate the server.
 
-use std::fs::{File, OpenOptions, create_dir_all};
+use std::fs::{File, create_dir_all};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
+
+use crate::tools::private_file;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -28,7 +29,7 @@ pub fn make(cert: &Path, key: &Path, hosts: Vec<String>, years: u32) -> Result<(
     let made = wanted.self_signed(&secret).map_err(|why| cannot(&why))?;
     let write = || -> io::Result<()> {
         create_dir_all(cert.parent().unwrap_or(Path::new(".")))?;
-        let mut private = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(key)?;
+        let mut private = private_file::create(key)?;
         private.write_all(secret.serialize_pem().as_bytes())?;
         File::create(cert)?.write_all(made.pem().as_bytes())
     };

@@ -1,10 +1,10 @@
 //! `quorate export zookeeper SNAPSHOT DATADIR`: converts the tree in a file of `quorate snapshot save` into a snapshot from which
 //! a ZooKeeper server starts.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 
-use crate::tools::snapshot;
+use crate::tools::{private_file, snapshot};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -26,7 +26,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     let path = inner.join(format!("snapshot.{:x}", tree.zxid()));
     let part = inner.join("part");
     let write = || {
-        let mut out = File::create_new(&part)?;
+        let mut out = private_file::create(&part)?;
         tree.export(&mut out)?;
         out.sync_all()?;
         snapshot::publish(&part, &path)
@@ -34,7 +34,7 @@ pub fn run(args: &Args) -> Result<(), String> {
     write().inspect_err(|_| drop(fs::remove_file(&part))).map_err(at)?;
     let [nodes, _, _, sessions] = tree.facts();
     println!(
-        "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; a server with this dataDir starts from it",
+        "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's user, and a server with this dataDir starts from it",
         path.display(),
         tree.zxid()
     );

@@ -60,7 +60,7 @@ impl Ls {
                     (false, false) => print(&kv.key)?,
                 }
             }
-            let left = self.limit.saturating_sub(part.kvs.len() as u32);
+            let left = range.limit.saturating_sub(part.kvs.len() as u32);
             match part.next {
                 Some(next) if self.limit == 0 || left > 0 => {
                     let revision = if range.revision == 0 { part.revision } else { range.revision };

@@ -1,8 +1,7 @@
 //! Fetches the whole state of a running cluster into a file, once.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use rustix::fs::{Advice, fadvise};
 use super::standalone;
 use crate::tools::http::{self, Door};
 use crate::tools::nodes::{self, Nodes};
+use crate::tools::private_file;
 
 /// The time limit for more bytes to arrive, and for a node to write its whole state and to read it back.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -91,8 +91,7 @@ fn fetch(door: &Door, part: &Path) -> Result<(), String> {
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         return Err(format!("{from} refuses: {}", value["error"].as_str().unwrap_or(text.trim())));
     }
-    let mut options = OpenOptions::new();
-    let mut out = options.write(true).create(true).truncate(true).mode(0o600).open(part).map_err(at)?;
+    let mut out = private_file::create(part).map_err(at)?;
     let (mut piece, mut got) = (vec![0; 256 << 10], 0);
     loop {
         match body.read(&mut piece).map_err(lost)? {

@@ -1,7 +1,7 @@
 //! The file of a snapshot outside of any data directory.
 
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use quorate_base::ports::{self, DiskFault, Media};
@@ -10,6 +10,8 @@ use quorate_journal::pages::{self, Root};
 use quorate_journal::snapshot::{BadSnapshot, Checked, Trailer, check};
 use quorate_realms::Machine;
 use quorate_state::snapshot::{Damaged, Loader};
+
+use crate::tools::private_file;
 
 pub struct StandaloneFile {
     pub path: PathBuf,
@@ -48,8 +50,7 @@ impl StandaloneFile {
 
     /// Creates an empty file for the snapshot at this index.
     pub fn begin(path: &Path, index: Index) -> std::io::Result<StandaloneFile> {
-        let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let file = private_file::create(path)?;
         Ok(StandaloneFile { path: path.to_owned(), file, index })
     }
 

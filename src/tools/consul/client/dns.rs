@@ -10,11 +10,15 @@ use quorate_doors::consul::dns::answer::answer;
 use quorate_doors::consul::dns::question::HEADER;
 use quorate_doors::consul::dns::{Config, Found, Lookup, Question, Rejected};
 
+use super::connections::Connection;
 use super::{Agent, spawn_one_of};
 
 /// How long one server may take. Resolvers usually wait five seconds in all.
 const PATIENCE: Duration = Duration::from_millis(1500);
 const IDLE: Duration = Duration::from_secs(10);
+/// The response codes of answers.
+const NO_ERROR: u8 = 0;
+const NAME_ERROR: u8 = 3;
 
 pub fn bind(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     Ok((UdpSocket::bind(at)?, TcpListener::bind(at)?))
@@ -31,9 +35,11 @@ pub fn serve_datagrams(agent: &Arc<Agent>, socket: UdpSocket) {
     }
 }
 
-pub fn serve_stream(agent: &Agent, client: &TcpStream) -> io::Result<()> {
+pub fn serve_stream(agent: &Agent, connection: &Connection) -> io::Result<()> {
+    let client = connection.stream();
     set_timeouts(client, IDLE)?;
     while let Some(response) = resolve(agent, &read_message(client)?, false) {
+        connection.on_request();
         write_message(client, &response)?;
     }
     Ok(())
@@ -81,8 +87,10 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
     };
     // The id and the name's letter case differ from query to query.
     let end = HEADER + question.name.as_slice().len();
-    let key =
-        format!("{:?}", (question.name.as_slice().to_ascii_lowercase(), question.rtype, question.datagram));
+    let key = format!(
+        "{:?}",
+        (question.name.as_slice().to_ascii_lowercase(), question.rtype, question.class, question.datagram)
+    );
     let servers = agent.servers.in_order().into_iter().filter(|_| !agent.servers.are_gone.load(Relaxed));
     let servers = servers.filter(|server| !server.is_foreign.load(Relaxed)).filter_map(|server| {
         let port = Some(server.dns.load(Relaxed)).filter(|port| *port > 0)?;
@@ -92,7 +100,8 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
     let recursors = agent.plan.recursors.iter().copied().filter(|_| is_foreign);
     let mut responses = recursors.chain(servers).filter_map(|at| ask(at, query, is_datagram).ok());
     if let Some(response) = responses.find(|response| response.len() >= end && response[..2] == query[..2]) {
-        if !is_foreign {
+        // An error must not replace the last answer, because any client can provoke one.
+        if !is_foreign && matches!(response[3] & 0xf, NO_ERROR | NAME_ERROR) {
             agent.names.put(key, response.clone(), response.len());
         }
         return Some(response);

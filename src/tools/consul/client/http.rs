@@ -10,6 +10,7 @@ use quorate_doors::probe::CHECK;
 use quorate_wire::chunks::{END, put_chunk};
 use quorate_wire::http1::{self, EMPTY_HEADERS, Front, Requests, decoded, put_close, put_header, put_status};
 
+use super::connections::Connection;
 use super::link::{Whole, is_over};
 use super::servers::{Failure, Request, Response};
 use super::{Agent, own};
@@ -66,12 +67,14 @@ fn param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
         .map(|(_, value)| value)
 }
 
-pub fn serve(agent: &Agent, mut client: &TcpStream) -> io::Result<()> {
+pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
+    let mut client = connection.stream();
     client.set_nodelay(true)?;
     client.set_read_timeout(Some(PATIENCE))?;
     client.set_write_timeout(Some(PATIENCE))?;
     let (mut requests, mut inbox, mut buffer) = (Requests::default(), Vec::new(), vec![0; 4 << 10]);
     loop {
+        connection.set_buffered(inbox.capacity())?;
         let (mut rest, mut headers, mut out) = (&inbox[..], EMPTY_HEADERS, Vec::new());
         match requests.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
             Front::Need(_) => {
@@ -87,6 +90,7 @@ pub fn serve(agent: &Agent, mut client: &TcpStream) -> io::Result<()> {
             }
             Front::Bad(status, text) => return send(client, (Whole::text(status, text), None), true, false),
             Front::Whole(request) => {
+                connection.on_request();
                 let closes = request.closes || request.is_old;
                 client.write_all(&out)?;
                 send(client, respond(agent, client, &request), closes, request.is_old)?;

@@ -8,10 +8,12 @@
 //! | `sync` | runs the checks, and keeps the catalog in line with the host's registrations |
 //! | `http`, `own`, `cache` | the HTTP port: forwarding, the requests that concern the agent itself, answers without a server |
 //! | `dns` | the DNS port |
+//! | `connections` | the limits on the connections of each port |
 //!
 //! Each connection has a thread. An agent serves the few programs of one host, so it does not need the server's event loops.
 
 mod cache;
+mod connections;
 mod dns;
 mod http;
 mod link;
@@ -22,8 +24,7 @@ mod servers;
 mod sync;
 
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
-use std::os::unix::fs::OpenOptionsExt;
+use std::net::TcpListener;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,11 +38,17 @@ use serde_json::{Map, Value};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::cache::Cache;
+use self::connections::{Connection, Connections};
 use self::servers::Servers;
+use crate::tools::private_file;
 
 const STACK_BYTES: usize = 512 << 10;
-/// The maximum number of connections to one port, and of DNS queries in progress.
+/// The maximum number of threads for one port.
 const THREADS_MAX: usize = 4096;
+/// The remaining threads belong to evicted connections that are still ending.
+const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
+/// The memory for the requests of one port.
+const BUFFERED_BYTES_MAX: usize = 32 << 20;
 const REGISTRY: &str = "registrations.json";
 
 type Reread = Box<dyn Fn() -> Result<Plan, String> + Send + Sync>;
@@ -93,8 +100,7 @@ fn spawn_one_of(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
 fn store(path: &Path, bytes: &[u8]) -> Result<(), String> {
     let write = || {
         let new = path.with_extension("new");
-        let mut file =
-            std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        let mut file = private_file::create(&new)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         std::fs::rename(new, path)?;
@@ -190,13 +196,17 @@ impl Agent {
     fn accept(
         self: &Arc<Agent>,
         listener: &TcpListener,
-        serve: fn(&Agent, &TcpStream) -> std::io::Result<()>,
+        serve: fn(&Agent, &Connection) -> std::io::Result<()>,
     ) {
         let running = Arc::default();
+        let connections = Connections::new(CONNECTIONS_MAX, BUFFERED_BYTES_MAX);
         for stream in listener.incoming() {
             let agent = self.clone();
             match stream {
-                Ok(stream) => spawn_one_of(&running, move || drop(serve(&agent, &stream))),
+                Ok(stream) => {
+                    let connection = connections.add(stream);
+                    spawn_one_of(&running, move || drop(serve(&agent, &connection)));
+                }
                 Err(why) => {
                     tracing::warn!("cannot take a connection: {why}");
                     std::thread::sleep(Duration::from_millis(100));

@@ -1,0 +1,124 @@
+//! Limits the number and the memory of a port's connections. At a limit, the agent evicts a connection instead of rejecting the
+//! new one. So idle connections and unfinished requests cannot keep other clients out.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use super::lock;
+
+pub struct Connections {
+    count_max: usize,
+    bytes_max: usize,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    entries: HashMap<RawFd, Entry>,
+    bytes: usize,
+}
+
+struct Entry {
+    stream: Arc<TcpStream>,
+    last_request: Instant,
+    bytes: usize,
+}
+
+/// An open connection. Dropping it removes it from the table.
+pub struct Connection {
+    stream: Arc<TcpStream>,
+    port: Arc<Connections>,
+}
+
+impl Table {
+    fn remove(&mut self, fd: RawFd) -> Option<Entry> {
+        self.entries.remove(&fd).inspect(|entry| self.bytes -= entry.bytes)
+    }
+
+    /// Shuts down the connection with the largest key, which ends its thread.
+    fn evict<K: Ord>(&mut self, key: impl Fn(&Entry) -> K) {
+        let victim = self.entries.iter().max_by_key(|(_, entry)| key(entry)).map(|(fd, _)| *fd);
+        if let Some(entry) = victim.and_then(|fd| self.remove(fd)) {
+            let _ = entry.stream.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Connections {
+    pub fn new(count_max: usize, bytes_max: usize) -> Arc<Connections> {
+        Arc::new(Connections { count_max, bytes_max, table: Mutex::default() })
+    }
+
+    /// Adds a connection. If the table is full, evicts the connection whose last request is oldest.
+    pub fn add(self: &Arc<Self>, stream: TcpStream) -> Connection {
+        let mut table = lock(&self.table);
+        if table.entries.len() >= self.count_max {
+            table.evict(|entry| std::cmp::Reverse(entry.last_request));
+        }
+        let stream = Arc::new(stream);
+        let entry = Entry { stream: stream.clone(), last_request: Instant::now(), bytes: 0 };
+        table.entries.insert(stream.as_raw_fd(), entry);
+        Connection { stream, port: self.clone() }
+    }
+}
+
+impl Connection {
+    pub fn stream(&self) -> &TcpStream {
+        &self.stream
+    }
+
+    pub fn on_request(&self) {
+        if let Some(entry) = lock(&self.port.table).entries.get_mut(&self.stream.as_raw_fd()) {
+            entry.last_request = Instant::now();
+        }
+    }
+
+    /// Records the size of this connection's buffer, and evicts the largest connections while the total is too high. Fails if
+    /// this connection was evicted earlier.
+    pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
+        let mut table = lock(&self.port.table);
+        let entry =
+            table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        let previous = std::mem::replace(&mut entry.bytes, bytes);
+        table.bytes = table.bytes - previous + bytes;
+        while table.bytes > self.port.bytes_max {
+            table.evict(|entry| entry.bytes);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        lock(&self.port.table).remove(self.stream.as_raw_fd());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn limits_evict_the_idlest_and_the_largest_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let connections = Connections::new(2, 100);
+        let connect = || connections.add(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        let (active, idle) = (connect(), connect());
+        active.on_request();
+        let large = connect();
+        assert!(idle.set_buffered(0).is_err());
+        assert_eq!(idle.stream().peek(&mut [0]).unwrap(), 0);
+
+        large.set_buffered(90).unwrap();
+        active.set_buffered(20).unwrap();
+        assert!(large.set_buffered(90).is_err());
+        drop((active, idle, large));
+        assert_eq!(lock(&connections.table).bytes, 0);
+    }
+}

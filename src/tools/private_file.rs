@@ -1,0 +1,35 @@
+//! Output files that contain secrets.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// Creates an empty file that only this user can read, and replaces a regular file at `path`.
+///
+/// Another user may have prepared a file or a symbolic link there, so this function never opens an existing one.
+pub fn create(path: &Path) -> io::Result<File> {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
+        fs::remove_file(path)?;
+    }
+    File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn existing_files_and_links_are_not_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let [target, soft_link, hard_link] = ["target", "soft", "hard"].map(|name| dir.path().join(name));
+        fs::write(&target, "unchanged").unwrap();
+        symlink(&target, &soft_link).unwrap();
+        fs::hard_link(&target, &hard_link).unwrap();
+        assert!(create(&soft_link).is_err());
+        assert_eq!(create(&hard_link).unwrap().metadata().unwrap().mode() & 0o077, 0);
+        assert_eq!(fs::read(&target).unwrap(), b"unchanged");
+    }
+}
