@@ -295,6 +295,8 @@ pub enum ApplyOut {
     Loaded {
         base: Base,
         applied: Index,
+        /// Apply has replaced its state, and dropped the batches in its queue.
+        is_replaced: bool,
     },
     /// The snapshot was damaged in both attempts to read it, or (`foreign`) has a format that this build does not know. The state
     /// is unchanged.

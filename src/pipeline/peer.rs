@@ -47,6 +47,8 @@ pub enum PeerIn {
         messages: Vec<(NodeId, Msg)>,
         /// This node's standing, which is at least as recent as these messages.
         standing: Standing,
+        /// See `Link::accepts`.
+        links_seen: u64,
     },
     /// The addresses of the nodes to keep links to, the member list for joining nodes, and the members' keys.
     Members {
@@ -118,6 +120,7 @@ pub struct Peers {
     /// Connections made in this boot.
     calls: u64,
     tokens: u64,
+    links_opened: u64,
     rx: Rx<PeerIn>,
     tx: Tx<PeerOut>,
     /// Parcels that did not fit into the lane. While there are any, inlets are paused.
@@ -163,6 +166,7 @@ impl Peers {
             latest_calls: Vec::new(),
             calls: 0,
             tokens: 0,
+            links_opened: 0,
             rx,
             tx,
             backlog: Default::default(),
@@ -364,6 +368,8 @@ impl Peers {
         self.trips.forget(id);
         let link = self.links.get_mut(&id).expect("a dialled link exists");
         (link.state, link.greeting, link.outbox, link.pause) = (LinkState::Up(conn), None, first, REDIAL);
+        self.links_opened += 1;
+        link.number = self.links_opened;
         self.notify_order(PeerOut::Up(id));
     }
 
@@ -429,9 +435,9 @@ impl Peers {
         self.pass_on(net);
         while let Some(parcel) = self.rx.take() {
             match parcel {
-                PeerIn::Send { messages, standing } => {
+                PeerIn::Send { messages, standing, links_seen } => {
                     self.standing = standing;
-                    messages.iter().for_each(|(to, msg)| self.post(*to, msg));
+                    messages.iter().for_each(|(to, msg)| self.post(*to, msg, links_seen));
                 }
                 PeerIn::Members { others, own, roll, keys } => {
                     self.address = own;
@@ -441,7 +447,7 @@ impl Peers {
                 }
                 PeerIn::Leave => {
                     let all: Vec<NodeId> = self.links.keys().copied().collect();
-                    all.into_iter().for_each(|id| self.post(id, &Msg::Leaving));
+                    all.into_iter().for_each(|id| self.post(id, &Msg::Leaving, 0));
                 }
             }
         }
@@ -454,9 +460,9 @@ impl Peers {
         Turn { deadline: turn.deadline.min(self.strangers.deadline()).min(retry), ..turn }
     }
 
-    fn post(&mut self, to: NodeId, msg: &Msg) {
+    fn post(&mut self, to: NodeId, msg: &Msg, links_seen: u64) {
         if let Some(link) = self.links.get_mut(&to)
-            && let LinkState::Up(_) = link.state
+            && link.accepts(msg, links_seen)
         {
             self.trips.ask(to, msg);
             msg.encode(&mut link.outbox);

@@ -315,7 +315,7 @@ impl Apply {
     fn keep_state(&mut self, base: Base) {
         self.loading = None;
         self.checkpointer.on_snapshot(base.index);
-        self.notify_order(ApplyOut::Loaded { base, applied: self.applied });
+        self.notify_order(ApplyOut::Loaded { base, applied: self.applied, is_replaced: false });
     }
 
     /// Ends all work on the current state. `from`: the checkpoint from which the new one was opened.
@@ -358,7 +358,7 @@ impl Apply {
             self.reads_after[usize::from(lane)].reach(upto);
             self.jumped.push((lane, upto + 1));
         }
-        self.notify_order(ApplyOut::Loaded { base, applied: base.index });
+        self.notify_order(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
         // Report now: order keeps commands until they are reported as applied, and the next batch may not come soon.
         let (own, size) = (std::mem::take(&mut self.own), self.machine.weigh());
         self.notify_order(ApplyOut::Applied { index: base.index, own, size });

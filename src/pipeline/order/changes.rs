@@ -92,8 +92,10 @@ impl Order {
                 },
                 Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.number(), change.clone());
+                    // A member's absence proves its removal only if a committed configuration had it before.
+                    let (_, committed) = self.replica.log().config_of(self.replica.commit());
                     let gone = match change {
-                        MemberChange::Remove { node } => self.replica.config().member(node).map(|m| m.id),
+                        MemberChange::Remove { node } => committed.member(node).map(|m| m.id),
                         _ => None,
                     };
                     self.outbox.push((leader, Msg::Change { id, change }));

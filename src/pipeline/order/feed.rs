@@ -69,11 +69,11 @@ impl Feed {
         self.loading = loading;
     }
 
-    /// Apply has loaded the snapshot at `base`. If its state was newer, it has kept that state, and `applied` is higher.
-    pub fn on_loaded(&mut self, base: Index, applied: Index) {
+    /// Apply has loaded a snapshot. If it has kept its own state instead, it also still has the batches that were sent to it.
+    pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
         (self.loading, self.applied) = (false, applied);
-        if applied == base {
-            self.fed = base;
+        if is_replaced {
+            self.fed = applied;
         }
     }
 

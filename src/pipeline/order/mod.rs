@@ -155,6 +155,8 @@ pub struct Order {
     /// A buffer for the replica's effects.
     effects: Vec<Effect>,
     outbox: Vec<(NodeId, Msg)>,
+    /// The number of `PeerOut::Up` events so far.
+    links_seen: u64,
     /// This turn's messages to the peers only announce the commit point, so they are sent last.
     only_commit_notices: bool,
     announced: Announced,
@@ -193,6 +195,7 @@ impl Order {
             space: Space::new(),
             effects: Vec::new(),
             outbox: Vec::new(),
+            links_seen: 0,
             only_commit_notices: false,
             announced: Announced::new(replica.commit()),
             timings: Timings::new(replica.log().last()),
@@ -285,7 +288,11 @@ impl Order {
         self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
             let messages = std::mem::take(&mut self.outbox);
-            self.lanes.peer.0.post(PeerIn::Send { messages, standing: self.replica.standing() });
+            self.lanes.peer.0.post(PeerIn::Send {
+                messages,
+                standing: self.replica.standing(),
+                links_seen: self.links_seen,
+            });
         }
         let waiting = self.reads.has_unasked() || !self.changes.is_empty();
         let look = if waiting { self.check_at } else { Nanos::MAX };
@@ -309,8 +316,10 @@ impl Order {
             match news {
                 PeerOut::Message { from, msg } => self.on_message(now, from, msg),
                 PeerOut::Up(id) => {
+                    self.links_seen += 1;
                     self.replica.on_link_up(now, id);
                     if self.replica.leader() == Some(id) {
+                        self.outbox.retain(|(_, msg)| !matches!(msg, Msg::Forward { .. }));
                         self.resubmit(); // Messages on the old link may be lost.
                     }
                 }
@@ -463,8 +472,8 @@ impl Order {
                     self.transfer_if_full(now);
                     self.lanes.store.0.post(StoreIn::SnapshotDrop { index });
                 }
-                ApplyOut::Loaded { base, applied } => {
-                    self.feed.on_loaded(base.index, applied);
+                ApplyOut::Loaded { base, applied, is_replaced } => {
+                    self.feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
                     self.snapshots.end_loading();
                     if self.has_checkpoints() {

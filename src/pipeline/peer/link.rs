@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use quorate_base::{ConnId, Nanos, host_of};
-use quorate_replica::Hello;
+use quorate_replica::{Hello, Msg};
 
 use super::REDIAL;
 
@@ -13,6 +13,8 @@ pub struct Link {
     /// As in the configuration: a host name or an IP address, and the port.
     pub address: String,
     pub state: LinkState,
+    /// The number of the `PeerOut::Up` event that announced the current connection.
+    pub number: u64,
     pub outbox: Vec<u8>,
     pub in_flight: bool,
     /// The buffer that is not in flight.
@@ -32,6 +34,7 @@ impl Link {
         Link {
             address,
             state: LinkState::Down { dial_at },
+            number: 0,
             outbox: Vec::new(),
             in_flight: false,
             spare: Vec::new(),
@@ -40,6 +43,15 @@ impl Link {
             told: false,
             greeting: None,
         }
+    }
+
+    /// Whether to send a message that the order stage created after it had seen this many new links.
+    ///
+    /// A leader ignores the commands before the first one that it receives from an origin. Some of those may have been lost with
+    /// the previous connection. So a new connection carries no commands until the order stage has noticed it and resent them all.
+    pub fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
+        matches!(self.state, LinkState::Up(_))
+            && (links_seen >= self.number || !matches!(msg, Msg::Forward { .. }))
     }
 
     pub fn host(&self) -> &str {

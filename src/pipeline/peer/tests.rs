@@ -312,6 +312,25 @@ fn an_unanswered_dial_is_retried_in_parallel_and_any_answer_counts() {
     assert_eq!(wires.closed, [conn(2)], "the second answer is one too many");
 }
 
+#[test]
+fn a_new_link_forwards_no_commands_until_order_has_seen_it() {
+    let (mut peers, _out, mut wires) = stage(64);
+    let leader = NodeId(2);
+    peers.meet(Nanos(1), vec![(leader, "127.0.0.1:9".into())], &mut wires);
+    peers.open(leader, conn(1), Vec::new());
+    let forward = Msg::Forward {
+        epoch: Epoch(1),
+        origin: Default::default(),
+        first: 5,
+        count: 0,
+        commands: Arc::default(),
+    };
+    for (links_seen, is_dropped) in [(0, true), (1, false)] {
+        peers.post(leader, &forward, links_seen);
+        assert_eq!(peers.links[&leader].outbox.is_empty(), is_dropped);
+    }
+}
+
 /// As with etcd's certificates: one of the same authority for another host is not valid for this member.
 #[test]
 fn a_certificate_authenticates_the_member_whose_host_it_names() {

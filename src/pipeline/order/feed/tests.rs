@@ -78,3 +78,12 @@ fn the_log_is_read_ahead_of_apply_and_no_further() {
     }
     assert!(waited > 0 && given.is_sorted() && given[0] == Index(1));
 }
+
+#[test]
+fn batches_are_sent_again_only_if_apply_has_replaced_its_state() {
+    for (is_replaced, expected) in [(false, Index(9)), (true, Index(5))] {
+        let mut feed = Feed { fed: Index(9), ..Feed::new(Index(5)) };
+        feed.on_loaded(Index(5), is_replaced);
+        assert_eq!(feed.fed, expected);
+    }
+}
