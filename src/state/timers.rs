@@ -21,10 +21,6 @@ pub struct Timers {
     queue: BinaryHeap<Reverse<(Nanos, u64, u64)>>,
     /// Every timer runs at least from this time on, since a new leader has not received any keep-alive yet.
     led_from: Nanos,
-    /// Timers whose expiry was proposed in this epoch.
-    expiring: Vec<u64>,
-    /// `expiring` is cleaned up when it is longer than this.
-    expiring_max: usize,
     births: u64,
 }
 
@@ -87,7 +83,6 @@ impl Timers {
             return;
         }
         self.led_from = now;
-        self.expiring.clear();
         let restart = |(&id, timer): (&u64, &mut Timer)| {
             (timer.heard, timer.expiring) = (timer.heard.min(now), false);
             Reverse((now.plus(timer.span), id, timer.birth))
@@ -121,14 +116,8 @@ impl Timers {
             if let Some(timer) = self.timers.get_mut(&id) {
                 timer.expiring = true;
             }
-            self.expiring.push(id);
             expire(id);
             left -= 1;
-        }
-        if self.expiring.len() > self.expiring_max {
-            let timers = &self.timers;
-            self.expiring.retain(|id| timers.get(id).is_some_and(|timer| timer.expiring));
-            self.expiring_max = 64.max(2 * self.expiring.len());
         }
     }
 

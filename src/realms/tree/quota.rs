@@ -96,7 +96,8 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     let Some(prefix) = nearest(store, path) else { return Ok(()) };
     let track = |name| store.node(&beside(prefix, name)).map(|n| parse(store, n));
     let (Some(limits), Some(stats)) = (track(LIMITS), track(STATS)) else { return Ok(()) };
-    let exceeds = |more: i64, used: i64, limit: i64| more != 0 && limit > -1 && used + more > limit;
+    let exceeds =
+        |more: i64, used: i64, limit: i64| more != 0 && limit > -1 && used.wrapping_add(more) > limit;
     if exceeds(count, stats.count, limits.count_hard) || exceeds(bytes, stats.bytes, limits.bytes_hard) {
         return Err(code::QUOTA_EXCEEDED);
     }
@@ -147,8 +148,9 @@ fn charge(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     let stats = beside(prefix, STATS);
     let Some(node) = store.node(&stats) else { return };
     let mut track = parse(store, node);
-    track.count += count;
-    track.bytes += bytes;
+    // Clients can write any number here. The sums wrap, as in ZooKeeper.
+    track.count = track.count.wrapping_add(count);
+    track.bytes = track.bytes.wrapping_add(bytes);
     write(store, &stats, &track);
 }
 

@@ -342,6 +342,17 @@ fn a_quota_that_governs_itself_counts_as_it_always_did() {
 }
 
 #[test]
+fn quota_usage_wraps_at_the_largest_number() {
+    let mut world = World::new();
+    let stats = "/zookeeper/quota/q/zookeeper_stats";
+    for path in ["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats] {
+        world.create(path, 0).unwrap();
+    }
+    assert!(world.set(stats, b"count=9223372036854775807,bytes=0", -1).is_ok());
+    world.create("/q/a", 0).unwrap();
+}
+
+#[test]
 fn silent_sessions_expire_but_never_early() {
     let mut world = World::new();
     let ms = Nanos::from_millis;

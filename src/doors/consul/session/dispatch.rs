@@ -35,10 +35,10 @@ const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
 const RETRY_DELAY: Nanos = Nanos(50_000_000);
 
 /// The work of parsing and converting one byte of a JSON body.
-const JSON_BYTE: usize = work::RECORD / 2;
+pub const JSON_BYTE: usize = work::RECORD / 2;
 
 /// The most memory that the parsed form of a JSON body may take.
-const PARSED_MAX: usize = 8 << 20;
+pub const PARSED_MAX: usize = 8 << 20;
 
 impl Session {
     pub(super) fn begin(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {

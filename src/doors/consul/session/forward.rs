@@ -4,6 +4,7 @@ use quorate_base::Nanos;
 use quorate_door::Cx;
 use quorate_wire::http1::{put_body, put_status};
 
+use super::dispatch::{JSON_BYTE, PARSED_MAX};
 use super::{Pending, Session};
 use crate::datacenters::{Calls, Datacenters, Ticket};
 use crate::lane::Lane;
@@ -17,9 +18,13 @@ use crate::shapes;
 const PATIENCE: Nanos = Nanos(10_000_000_000);
 
 /// The other datacenter that the request names, if any.
-pub fn destination(request: &Request, datacenters: &Datacenters) -> Option<String> {
+pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters) -> Option<String> {
     let is_registration = matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
     let in_body = || {
+        cx.spend(request.body.len() * JSON_BYTE);
+        if crate::json::parsed_size(&request.body) > PARSED_MAX {
+            return None; // The handler rejects it.
+        }
         let object = shapes::decode(&request.body).ok()?;
         shapes::text(&object, "Datacenter").ok().filter(|name| !name.is_empty()).map(str::to_owned)
     };

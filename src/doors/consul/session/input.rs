@@ -91,7 +91,7 @@ impl Session {
         if self.guard != Guard::Off && request.token.is_empty() && request.via == Via::Direct {
             request.token = lane.config.secrets.default.get();
         }
-        match forward::destination(&request, &lane.config.datacenters) {
+        match forward::destination(cx, &request, &lane.config.datacenters) {
             Some(to) => self.forward(lane, cx, request, &to),
             None => self.begin(lane, cx, request),
         }
