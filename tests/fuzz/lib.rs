@@ -1,25 +1,76 @@
 //! The parts that all fuzz targets share.
 
-pub use quorate_harness::fuzz::Target;
+pub use quorate_harness::fuzz::{Target, cross_over};
+use quorate_harness::heap::Counting;
 
-/// Appends a generated request to a quarter of the inputs, and leaves the others to libFuzzer. Returns the new size.
-pub fn mutate(target: Target, data: &mut [u8], size: usize, size_max: usize, seed: u32) -> usize {
-    if seed.is_multiple_of(4) {
-        let record = target.random_record(seed.into());
-        if let Some(room) = data[..size_max].get_mut(size..size + record.len()) {
-            room.copy_from_slice(&record);
-            return size + record.len();
-        }
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+/// The CPU time of one execution. libFuzzer's own timeout measures real time, which depends on the machine's load.
+const CPU_SECONDS_MAX: libc::time_t = 20;
+
+pub fn initialize() {
+    extern "C" fn on_timeout(_: libc::c_int) {
+        const TEXT: &str = "SUMMARY: an execution exceeds its CPU time\n";
+        // SAFETY: the pointer and the length belong to one string.
+        unsafe { libc::write(2, TEXT.as_ptr().cast(), TEXT.len()) };
+        std::process::abort();
     }
-    libfuzzer_sys::fuzzer_mutate(data, size, size_max)
+    // SAFETY: the handler calls only functions that are safe in a signal handler.
+    unsafe {
+        libc::signal(libc::SIGPROF, on_timeout as *const () as libc::sighandler_t);
+        // Each execution creates a node. Without these settings, it would get its memory from the kernel each time.
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 20);
+    }
+}
+
+pub fn run(target: Target, input: &[u8]) {
+    let [it_interval, it_value] = [0, CPU_SECONDS_MAX].map(|tv_sec| libc::timeval { tv_sec, tv_usec: 0 });
+    // SAFETY: the first pointer refers to a live value, and the second may be null.
+    unsafe {
+        libc::setitimer(libc::ITIMER_PROF, &libc::itimerval { it_interval, it_value }, std::ptr::null_mut())
+    };
+    target.run(input, clear_counters);
+}
+
+/// Hides the start of the nodes from libFuzzer, which spends time on each edge that an execution has reached.
+fn clear_counters() {
+    unsafe extern "C" {
+        static mut __start___sancov_cntrs: [u8; 0];
+        static mut __stop___sancov_cntrs: [u8; 0];
+    }
+    let (start, stop) = (&raw mut __start___sancov_cntrs, &raw mut __stop___sancov_cntrs);
+    // SAFETY: the linker puts these symbols around the counters, and no other thread uses those.
+    unsafe { start.cast::<u8>().write_bytes(0, stop.addr() - start.addr()) };
+}
+
+pub fn mutate_bytes(bytes: &mut Vec<u8>) {
+    let (size, size_max) = (bytes.len(), bytes.len() + 128);
+    bytes.resize(size_max, 0);
+    let size = libfuzzer_sys::fuzzer_mutate(bytes, size, size_max);
+    bytes.truncate(size);
+}
+
+/// Copies as many bytes as fit, and returns their number.
+pub fn copy(from: &[u8], to: &mut [u8]) -> usize {
+    let size = from.len().min(to.len());
+    to[..size].copy_from_slice(&from[..size]);
+    size
 }
 
 #[macro_export]
 macro_rules! target {
     ($target:ident) => {
-        libfuzzer_sys::fuzz_target!(|input: &[u8]| $crate::Target::$target.run(input));
+        use $crate::*;
+
+        libfuzzer_sys::fuzz_target!(init: initialize(), |input: &[u8]| run(Target::$target, input));
         libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
-            $crate::mutate($crate::Target::$target, data, size, size_max, seed)
+            copy(&Target::$target.mutate(&data[..size], seed.into(), mutate_bytes), &mut data[..size_max])
+        });
+        libfuzzer_sys::fuzz_crossover!(|input: &[u8], other: &[u8], out: &mut [u8], seed: u32| {
+            // libFuzzer would use half of all mutations for this. After a size of 0 it chooses again.
+            if seed % 8 == 0 { copy(&cross_over(input, other, seed.into()), out) } else { 0 }
         });
     };
 }

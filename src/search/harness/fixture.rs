@@ -43,7 +43,7 @@ pub struct Setup {
     pub is_guarded: bool,
     /// The node starts with this many keys in the realm of this protocol.
     pub keys: Option<(Protocol, usize)>,
-    /// For the fuzzers: the log has small segments, and turns are not timed.
+    /// For the fuzzers: the log has small segments, heartbeats are rarer, and turns are not timed.
     pub is_quick: bool,
 }
 
@@ -118,7 +118,11 @@ pub(crate) fn core(setup: Setup, now: Nanos, disk: &mut impl Media) -> (Core, [L
     quorate_journal::format(disk, CLUSTER, ME, members, BootCount(0), &params).expect("an empty disk");
     let opened = quorate_journal::open(disk, &params, Expect::default(), 0).expect("a formatted disk");
     let order = OrderLimits { feed_bytes: MEMORY / 64, ..OrderLimits::of(&params) };
-    let tuning = Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY / 64, ..Tuning::default() };
+    let mut tuning =
+        Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY / 64, ..Tuning::default() };
+    if setup.is_quick {
+        tuning.timing.heartbeat = Nanos::from_millis(300);
+    }
     let (core, lanes, _) = Core::new(now, opened, disk, &tuning, 2).expect("an empty log");
     (core, lanes.try_into().unwrap_or_else(|_| unreachable!("there are two lanes")))
 }

@@ -32,7 +32,9 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize) {
     for keys in keys.chunks(KEYS_PER_REQUEST) {
         let mut bytes = Vec::new();
         match protocol {
-            Protocol::Zk => keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, out))),
+            Protocol::Zk => {
+                keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, b"value", out)))
+            }
             Protocol::Consul => {
                 let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"dmFsdWU="}}}}"#);
                 bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
@@ -49,11 +51,11 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize) {
     );
 }
 
-fn zk_create(key: &str, out: &mut Vec<u8>) {
+pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
     out.put_i32(1);
     out.put_i32(op::CREATE);
     out.put_bytes(format!("/{key}").as_bytes());
-    out.put_bytes(b"value");
+    out.put_bytes(value);
     out.put_i32(1); // One ACL entry, with all permissions.
     out.put_i32(31);
     out.put_bytes(b"world");

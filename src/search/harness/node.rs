@@ -109,9 +109,9 @@ pub struct Node {
     passwords: Arc<Passwords>,
     /// When the password worker finishes its current job.
     job_ends: Option<Nanos>,
-    ports: MemoryPorts,
+    pub(crate) ports: MemoryPorts,
     /// A second edge lane, on which the harness submits commands of its own.
-    lanes: Lanes,
+    pub(crate) lanes: Lanes,
     origin: Origin,
     submitted: u64,
     answered: u64,
@@ -119,7 +119,7 @@ pub struct Node {
     allocated: isize,
     /// The last reading of the CPU clock, if turns are timed.
     clock: Option<Duration>,
-    stalled: BTreeSet<ConnId>,
+    pub(crate) stalled: BTreeSet<ConnId>,
     /// Events that the edge has not received, each with the number of its bytes that it has.
     input: VecDeque<(Event, usize)>,
     /// The beginning of each connection's output. Clients need only greetings and new ids.
@@ -128,6 +128,15 @@ pub struct Node {
 
 impl Node {
     pub fn new(setup: Setup) -> Node {
+        Node::with_edge(setup, |_, origin, passwords, lanes| {
+            fixture::edge(origin, setup.is_guarded, passwords, lanes)
+        })
+    }
+
+    pub(crate) fn with_edge(
+        setup: Setup,
+        edge: impl FnOnce(&Core, Origin, Arc<Passwords>, Lanes) -> Edge,
+    ) -> Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
         let (core, [front, lanes]) = fixture::core(setup, ports.now, &mut ports);
@@ -135,8 +144,8 @@ impl Node {
             [0, 1].map(|lane| Origin::new(fixture::ME.id, lane, core.order.replica().boot()));
         let passwords = Arc::new(Passwords::new(fixture::PASSWORD_COST, 1));
         let mut node = Node {
+            edge: edge(&core, first, passwords.clone(), front),
             core,
-            edge: fixture::edge(first, setup.is_guarded, passwords.clone(), front),
             passwords,
             job_ends: None,
             ports,
@@ -305,7 +314,7 @@ impl Node {
                 }
             }
             Stage::Peer => {
-                for token in std::mem::take(&mut self.ports.dials) {
+                for (token, _) in std::mem::take(&mut self.ports.dials) {
                     let conn = ConnId { slot: token as u32, generation: DIALLED };
                     self.on_net(NetEvent::Dialled { token, conn, by: None });
                 }
@@ -372,7 +381,7 @@ impl Node {
         self.on_net(event);
     }
 
-    fn on_net(&mut self, event: NetEvent<'_>) {
+    pub(crate) fn on_net(&mut self, event: NetEvent<'_>) {
         self.core.stages(Some(&mut self.edge)).on_net(self.ports.now, event, &mut self.ports);
     }
 

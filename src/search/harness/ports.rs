@@ -15,7 +15,11 @@ pub struct MemoryPorts {
     pub now: Nanos,
     /// The sends that have not completed.
     pub sends: Vec<(ConnId, Vec<u8>)>,
-    pub dials: Vec<u64>,
+    pub dials: Vec<(u64, SocketAddr)>,
+    /// The connections that the node has closed, if the caller wants to know them.
+    pub closed: Option<Vec<ConnId>>,
+    /// The last query that the node has sent to another DNS server.
+    pub upstream_query: Option<(Listener, Vec<u8>)>,
     pub paused: BTreeMap<ConnId, bool>,
     pub sent_bytes: usize,
     pub logged_bytes: usize,
@@ -55,13 +59,17 @@ impl Net for MemoryPorts {
 
     fn close(&mut self, conn: ConnId) {
         self.paused.remove(&conn);
+        self.closed.iter_mut().for_each(|closed| closed.push(conn));
     }
 
-    fn dial(&mut self, token: u64, _: SocketAddr) {
-        self.dials.push(token);
+    fn dial(&mut self, token: u64, to: SocketAddr) {
+        self.dials.push((token, to));
     }
 
-    fn send_datagrams(&mut self, _: Listener, all: &Datagrams) {
+    fn send_datagrams(&mut self, at: Listener, all: &Datagrams) {
+        if at != quorate_doors::consul_dns::LISTENER {
+            self.upstream_query = all.iter().last().map(|(_, bytes)| (at, bytes.into()));
+        }
         self.sent_bytes += all.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
     }
 }
@@ -112,8 +120,9 @@ impl Media for MemoryPorts {
         if self.lengths.get(&file).is_none_or(|length| offset + into.len() as u64 > *length) {
             return Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() });
         }
-        for (at, into) in (offset..).step_by(PAGE).zip(into.chunks_mut(PAGE)) {
-            into.copy_from_slice(self.pages.get(&(file, at)).map_or(&[0; PAGE], |page| page));
+        into.fill(0);
+        for ((_, at), page) in self.pages.range((file, offset)..(file, offset + into.len() as u64)) {
+            into[(at - offset) as usize..][..PAGE].copy_from_slice(page);
         }
         Ok(())
     }

@@ -1,67 +1,341 @@
-//! The input of the peer port. The callers know the cluster's id, but are no members: consensus trusts its members.
+//! The target for the peer port. The fuzzer plays either outsiders or a faulty member of a real cluster.
+//!
+//! An outsider must neither receive nor change the log or the state. The first half of the connections has the peer secret, and a
+//! key that belongs to no current member.
+//!
+//! A faulty member must not cause a panic. Consensus trusts a member's statements about its log and its votes, so the target only
+//! decodes those. It delivers all other messages.
 
-use quorate_base::sum::crc32c;
-use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, NodeId, Rng};
-use quorate_pipeline::peer::{Question, Secrets};
+use std::collections::BTreeMap;
+
+use quorate_base::{Epoch, Index, Rng, Step};
+use quorate_pipeline::parcel::Ask;
+use quorate_pipeline::peer::{DOUBT, Proofs, Question};
 use quorate_realms::machine::NEWEST;
-use quorate_replica::{Hello, Msg, Standing};
+use quorate_replica::{Hello, Msg};
+use quorate_state::Command;
 
-use crate::fixture::{CLUSTER, ME};
+use super::cluster::{CALLEE, CALLER, Cluster, KEYS, Process, SECRETS, member_id};
+use super::messages::{self, encode, frame};
+use super::{ACTIONS, CONNECTIONS, Options, Record, split_once};
+use crate::fixture::CLUSTER;
+use crate::heap;
 
-/// The bytes of a message or a hello that come before the checksummed content.
-const HEADER: usize = 16;
+// The options.
+const AS_MEMBER: u8 = 1;
+/// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and they have its key.
+const THREE: u8 = 2;
 
-pub fn secrets() -> Secrets {
-    Secrets::new(b"the secret of this cluster", false).expect("it is long enough")
+// The actions. All other numbers send a message.
+/// A member submits a command. An outsider sends it in a batch.
+const COMMAND: usize = 1;
+const RAW: usize = 2;
+/// An outsider opens a new connection with this hello.
+const GREET: usize = 3;
+const CLOSE: usize = 4;
+const WAIT: usize = 5;
+/// An outsider asks for the members or for a page.
+const QUESTION: usize = 6;
+/// An outsider responds to a member's hello with these bytes. A member changes the next part of a state transfer.
+const TAMPER: usize = 7;
+const WRITE: usize = 8;
+const SNAPSHOT: usize = 9;
+const TRANSFER: usize = 10;
+const RESTART: usize = 11;
+/// Isolates a member, or ends the isolation.
+const ISOLATE: usize = 12;
+
+/// In a record, this separates a message from its batches.
+const BATCHES: &[u8] = b"$batches";
+const WAIT_MS_MAX: u64 = 12_000;
+const RESTARTS_MAX: usize = 3;
+/// The limit for all members together.
+const MEMORY_MAX: isize = 64 << 20;
+/// The sizes of a callee's challenge and of a caller's signed response.
+const CHALLENGE: usize = 72;
+const RESPONSE: usize = 104;
+
+#[derive(Default)]
+struct Execution {
+    cluster: Cluster,
+    slots: [Option<u32>; CONNECTIONS],
+    /// The connections that members have opened to an outsider with the secret, each with the offset of its next message.
+    accepted: BTreeMap<u32, usize>,
+    /// Replaces the challenge to the next member that connects to an outsider.
+    challenge: Option<Vec<u8>>,
+    /// A member has sent something that may rightly stop the cluster, such as a command of a later release.
+    is_faulty: bool,
+    waited_ms: u64,
+    restarts: usize,
 }
 
-pub fn hello(connection: usize) -> Vec<u8> {
-    let (id, mut out) = (2 + connection as u8, Vec::new());
-    let hello = Hello {
-        cluster: CLUSTER,
-        from: MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) },
-        to: ME.id,
-        standing: Standing { boot: BootCount(1), promised: Epoch(0), last: Index(0), newest: NEWEST },
-        call: 1,
-        address: Some(([192, 0, 2, id], 7400).into()),
-        nonce: (id % 2 == 1).then_some([id; 32]),
-        signed: None,
-    };
-    hello.encode(&mut out);
-    out
+pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_ready: fn()) {
+    let ((), growth) = heap::count(|| {
+        let mut execution = Execution::new(options);
+        on_ready();
+        for record in records {
+            if options.has(AS_MEMBER) {
+                execution.act_as_member(record)
+            } else {
+                execution.act_as_outsider(record)
+            }
+        }
+        if !execution.is_faulty {
+            execution.check_agreement();
+        }
+    });
+    assert!(growth.peak <= MEMORY_MAX, "the members have allocated {} bytes", growth.peak);
 }
 
-/// Corrects the checksum if the bytes are a hello.
-pub fn with_checksum(bytes: &[u8]) -> Vec<u8> {
-    let mut out = bytes.to_vec();
-    if bytes.len() > HEADER && bytes[..8] == hello(0)[..8] {
-        out[HEADER - 4..HEADER].copy_from_slice(&crc32c(&bytes[HEADER..]).to_le_bytes());
+fn position(process: &Process) -> (Epoch, Index) {
+    (process.replica().promised(), process.replica().last())
+}
+
+/// Whether the receiver has to trust the sender's account of its log, its state or its votes.
+fn needs_trust(message: &Msg) -> bool {
+    use Msg::*;
+    matches!(message, Vote(_) | Voted { .. } | Append(_) | Appended { .. } | Mismatch { .. } | Offer { .. })
+}
+
+impl Execution {
+    fn new(options: Options) -> Execution {
+        let mut cluster = Cluster::new(if options.has(THREE) { 3 } else { 2 });
+        cluster.run_until("reach the newest level", |one| one.core.order.level() == NEWEST);
+        if options.has(THREE) && !options.has(AS_MEMBER) {
+            cluster.stop(2);
+            cluster.run_until("elect a leader", |one| {
+                one.replica().leader().is_some_and(|id| id != member_id(2).id)
+            });
+            for one in &mut cluster.processes {
+                one.ask(Ask::Members(vec![Step::Remove { id: member_id(2).id }]));
+            }
+            cluster.run_until("remove a member", |one| one.replica().config().members().len() == 2);
+        }
+        let mut execution = Execution { cluster, ..Execution::default() };
+        execution.check_agreement();
+        execution
     }
-    out
-}
 
-/// Adds the header of a message.
-pub fn frame(body: &[u8]) -> Vec<u8> {
-    let content = [&(body.len() as u32).to_le_bytes(), body].concat();
-    let length = (content.len() as u32 + 4).to_le_bytes();
-    [&length[..], &crc32c(&length).to_le_bytes(), &crc32c(&content).to_le_bytes(), &content].concat()
-}
-
-pub fn random_question(rng: &mut Rng) -> Vec<u8> {
-    let question = if rng.chance(0.5) { Question::Members } else { Question::Page("status".into()) };
-    [question.encode(), question.show(ME.id, &[0; 32], None, None)].concat()
-}
-
-/// Most messages consist of a kind and some numbers.
-pub fn random_body(rng: &mut Rng) -> Vec<u8> {
-    let number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 2, 9, 1000, u64::MAX]);
-    let mut out = Vec::new();
-    if rng.chance(0.1) {
-        let config = Membership::of_voters(rng.between(1, 5) as u8);
-        Msg::Membership { epoch: Epoch(number(rng)), at: Index(number(rng)), config }.encode(&mut out);
-        return out.split_off(HEADER);
+    /// All members must apply a new write, and have the same state afterwards.
+    fn check_agreement(&mut self) {
+        let revision = |one: &Process| one.core.apply.machine().registers().revision();
+        let before = self.cluster.processes.iter().map(revision).max().unwrap_or(0);
+        self.cluster.isolate(None);
+        self.cluster.processes[0].write(0);
+        self.cluster.run_until("apply a write", |one| revision(one) > before);
+        let states = self
+            .cluster
+            .processes
+            .iter_mut()
+            .filter_map(|one| Some((one.core.apply.applied(), one.core.apply.digest()?)));
+        let mut digests = BTreeMap::new();
+        for (index, digest) in states {
+            assert_eq!(*digests.entry(index).or_insert(digest), digest, "the members differ at {index}");
+        }
     }
-    out.push(rng.below(40) as u8);
-    (0..rng.below(14)).for_each(|_| out.extend(number(rng).to_le_bytes()));
-    out
+
+    fn wait(&mut self, argument: u8) {
+        let millis = (u64::from(argument) * 20).min(WAIT_MS_MAX - self.waited_ms);
+        self.waited_ms += millis;
+        self.cluster.run(millis);
+    }
+
+    fn act_as_member(&mut self, record: Record<'_>) {
+        let (size, (argument, rest)) = (self.cluster.processes.len(), record.argument());
+        let from = record.connection % size;
+        let ends = [Some(from), Some((from + 1) % size)];
+        let (link, process) =
+            (self.cluster.open(|other| other == ends).pop(), &mut self.cluster.processes[from]);
+        match record.action {
+            WAIT => self.wait(argument),
+            WRITE => process.write(argument.into()),
+            SNAPSHOT => process.ask(Ask::Snapshot),
+            TRANSFER => process.ask(Ask::Transfer(None)),
+            RESTART if self.restarts < RESTARTS_MAX => {
+                self.restarts += 1;
+                self.cluster.restart(from);
+            }
+            RESTART => {}
+            ISOLATE => self.cluster.isolate((argument % 2 == 0).then_some(from)),
+            CLOSE => link.into_iter().for_each(|slot| self.cluster.close(slot)),
+            COMMAND => {
+                if let Some(command) = Command::take(&mut &[rest, &[0; 16]].concat()[..]) {
+                    process.submit(command.envelope, command.payload);
+                    self.is_faulty = true;
+                }
+            }
+            TAMPER => {
+                let mask = rest.to_vec();
+                self.cluster.tamper = Some(Box::new(move |bytes| change_part(bytes, argument.into(), &mask)));
+                self.is_faulty = true;
+            }
+            _ => {
+                let bytes = framed(record.body);
+                if let Ok(Some(message)) = Msg::take(&mut &bytes[..]) {
+                    let encoded = encode(&message);
+                    let again = Msg::take(&mut &encoded[..]).ok().flatten();
+                    assert_eq!(again.as_ref().map(encode), Some(encoded), "encoding changes {message:?}");
+                    if needs_trust(&message) {
+                        return;
+                    }
+                    self.is_faulty = true;
+                }
+                link.into_iter().for_each(|slot| self.cluster.deliver(slot, CALLEE, &bytes));
+            }
+        }
+        self.cluster.run(0);
+    }
+
+    fn act_as_outsider(&mut self, record: Record<'_>) {
+        let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
+        if let WRITE | SNAPSHOT | TRANSFER | RESTART = action {
+            self.act_as_member(record);
+            self.check_agreement();
+            return self.check_disclosure();
+        }
+        let before = Vec::from_iter(self.cluster.processes.iter().map(position));
+        match action {
+            WAIT => self.wait(argument),
+            CLOSE => self.slots[connection].into_iter().for_each(|slot| self.cluster.close(slot)),
+            TAMPER => self.challenge = Some(body.into()),
+            QUESTION => self.ask(connection, body),
+            GREET => {
+                let bytes = messages::with_checksum(rest);
+                self.connect(connection);
+                match Hello::take(&mut &bytes[..]) {
+                    Ok(Some(hello)) if connection < CONNECTIONS / 2 => {
+                        self.greet(connection, hello, argument % 2 == 0)
+                    }
+                    _ => _ = self.send(connection, &bytes),
+                }
+            }
+            _ => {
+                if self.slots[connection].is_none_or(|slot| self.cluster.connections[&slot].is_closed) {
+                    self.connect(connection);
+                    if connection < CONNECTIONS / 2 {
+                        self.greet(connection, messages::hello(2, connection), true);
+                    }
+                }
+                let bytes = match action {
+                    RAW => body.into(),
+                    COMMAND => encode(&messages::next_batch(
+                        self.cluster.processes[connection % 2].replica(),
+                        argument,
+                        rest,
+                    )),
+                    _ => framed(body),
+                };
+                self.send(connection, &bytes);
+            }
+        }
+        self.check_disclosure();
+        let after = Vec::from_iter(self.cluster.processes.iter().map(position));
+        assert_eq!(before, after, "an outsider has changed an epoch or a log");
+    }
+
+    fn connect(&mut self, connection: usize) {
+        self.slots[connection] = Some(self.cluster.connect([None, Some(connection % 2)]));
+    }
+
+    /// Returns everything that the member has sent on this connection.
+    fn send(&mut self, connection: usize, bytes: &[u8]) -> &[u8] {
+        let slot = self.slots[connection].expect("the outsider has connected");
+        self.cluster.deliver(slot, CALLEE, bytes);
+        self.cluster.run(0);
+        let received = &self.cluster.connections[&slot].received;
+        assert!(
+            connection < CONNECTIONS / 2 || received.len() <= CHALLENGE,
+            "a caller without the secret has received a response"
+        );
+        received
+    }
+
+    fn greet(&mut self, connection: usize, hello: Hello, has_key: bool) {
+        let (mut proofs, mut bytes) = (Proofs::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
+        proofs.secrets = Some(SECRETS.clone());
+        let hello = proofs.sign(hello);
+        hello.encode(&mut bytes);
+        if let Ok(Some((response, _))) = proofs.answer(&hello, self.send(connection, &bytes)) {
+            self.send(connection, &response);
+            self.check_disclosure();
+        }
+    }
+
+    fn ask(&mut self, connection: usize, page: &[u8]) {
+        let question = if page.is_empty() {
+            Question::Members
+        } else {
+            Question::Page(String::from_utf8_lossy(page).into())
+        };
+        self.connect(connection);
+        if let Some(nonce) =
+            self.send(connection, &question.encode()).strip_prefix(DOUBT).and_then(<[u8]>::first_chunk)
+        {
+            let secrets = (connection < CONNECTIONS / 2).then_some(&*SECRETS);
+            let proof = question.show(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
+            self.send(connection, &proof);
+        }
+    }
+
+    /// Accepts the members' connections to outsiders, and checks their messages.
+    fn check_disclosure(&mut self) {
+        for slot in self.cluster.open(|ends| ends[CALLEE].is_none()) {
+            let received = &self.cluster.connections[&slot].received;
+            if !self.accepted.contains_key(&slot)
+                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::take(&mut &received[..])
+            {
+                self.accepted.insert(slot, received.len() + RESPONSE);
+                let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
+                let challenge = self.challenge.take().unwrap_or([DOUBT, &[0; 32], &proof].concat());
+                self.cluster.deliver(slot, CALLER, &challenge);
+            }
+        }
+        self.cluster.run(0);
+        for (slot, offset) in &mut self.accepted {
+            let received = &self.cluster.connections[slot].received;
+            let Some(mut rest) = received.get(*offset..) else { continue };
+            while let Some(message) = Msg::take(&mut rest).expect("members send valid messages") {
+                assert!(matches!(message, Msg::Membership { .. }), "an outsider has received {message:?}");
+            }
+            *offset = received.len() - rest.len();
+        }
+        assert!(
+            self.cluster.processes.iter().all(|one| one.pages.is_empty()),
+            "an outsider has reached the admin door"
+        );
+    }
+}
+
+fn framed(body: &[u8]) -> Vec<u8> {
+    let (fixed, batches) = split_once(body, BATCHES).unwrap_or((body, b""));
+    frame(fixed, batches)
+}
+
+/// If the frames begin with a part of a state transfer, changes its bytes from `offset` on. An empty mask truncates them.
+fn change_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
+    let mut rest = &frames[..];
+    let Ok(Some(mut message)) = Msg::take(&mut rest) else { return false };
+    let Msg::Part { bytes, .. } = &mut message else { return false };
+    let offset = bytes.len() * offset / 256;
+    bytes[offset..].iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
+    if mask.is_empty() {
+        bytes.truncate(offset);
+    }
+    *frames = [&encode(&message), rest].concat();
+    true
+}
+
+pub fn random_record(rng: &mut Rng) -> Vec<u8> {
+    let connection = rng.below(CONNECTIONS as u64).min(rng.below(CONNECTIONS as u64)) as usize;
+    let action = if rng.chance(0.3) { 0 } else { rng.below(ACTIONS as u64) as usize };
+    let mut body = vec![rng.next_u64() as u8];
+    match action {
+        COMMAND => body.extend(messages::random_command(rng)),
+        GREET => messages::hello(rng.below(5) as usize, connection % 2).encode(&mut body),
+        QUESTION => body = rng.pick(&["", "status"]).as_bytes().into(),
+        RAW => body = framed(&messages::random_body(rng)),
+        CLOSE..=ISOLATE => {}
+        _ => body = messages::random_body(rng),
+    }
+    Record { connection, action, body: &body }.encode()
 }

@@ -1,0 +1,256 @@
+//! The clients of the doors' targets. The second half of the connections belongs to strangers.
+
+use quorate_base::Rng;
+use quorate_base::ports::{Datagrams, NetEvent};
+use quorate_realms::register;
+use quorate_state::RealmId;
+
+use super::server::{RECURSOR, Server};
+use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
+use crate::fixture::MEMORY;
+use crate::{Event, Node, Protocol};
+
+// The actions. All other numbers send a framed request and wait until the node is idle.
+const PIPELINE: usize = 1;
+/// Sends the bytes without framing.
+const RAW: usize = 2;
+/// Opens a new connection, and sends the bytes in place of the handshake.
+const GREET: usize = 3;
+const CLOSE: usize = 4;
+const WAIT: usize = 5;
+const STALL: usize = 6;
+const DATAGRAM: usize = 7;
+/// Sends a request several times at once.
+const REPEAT: usize = 8;
+const LARGE_WRITE: usize = 9;
+/// Sends gRPC with more headers, a WebSocket frame, a Consul snapshot, or a handshake that resumes a ZooKeeper session.
+const WRAPPED: usize = 10;
+/// Sends plain HTTP/2, asks for an admin page of ZooKeeper, or responds to a probe or to a DNS query of the node.
+const OTHER: usize = 11;
+/// Sends a request in two parts.
+const SPLIT: usize = 12;
+/// All stalled clients read again.
+const READ: usize = 13;
+
+/// With one more digit, this stands for one of the last UUIDs that the node has sent.
+pub const ID: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
+/// Stands for the last token that etcd's gateway has issued.
+const LAST_TOKEN: &[u8] = b"$token";
+/// Stands for the number of a repetition.
+const REPETITION: &[u8] = b"$#";
+
+// These limits keep an execution short.
+const WAIT_MS_MAX: u32 = 70_000;
+const REPETITIONS_MAX: u8 = 80;
+const LARGE_BYTES_MAX: usize = 1200 << 10;
+
+impl Target {
+    pub(super) fn protocol(self, connection: usize) -> Protocol {
+        match self {
+            Target::Native | Target::Peer => Protocol::Native,
+            Target::Zk => Protocol::Zk,
+            Target::Etcd => [Protocol::Etcd, Protocol::Gateway][connection % 2],
+            Target::Consul if connection == 3 => Protocol::Dns,
+            Target::Consul => Protocol::Consul,
+        }
+    }
+
+    fn greeting(self, connection: usize) -> Vec<u8> {
+        self.protocol(connection).client(connection >= CONNECTIONS / 2).connect(&mut Rng::new(0))
+    }
+}
+
+struct Clients {
+    target: Target,
+    server: Server,
+    slots: [Option<u32>; CONNECTIONS],
+    /// The number of the current request.
+    nth: u32,
+    /// The UUIDs, tokens, or session ids with their passwords, that the node has sent.
+    issued: Vec<Vec<u8>>,
+    wait_ms_left: u32,
+    repetitions_left: u8,
+    large_bytes_left: usize,
+}
+
+/// Panics if the node panics, halts, exceeds its memory, never becomes idle, or cannot commit a write afterwards.
+pub fn run<'a>(
+    target: Target,
+    options: Options,
+    records: impl Iterator<Item = Record<'a>>,
+    on_ready: fn(),
+) -> Node {
+    let mut clients = Clients {
+        target,
+        server: Server::new(target, options),
+        slots: [None; CONNECTIONS],
+        nth: 0,
+        issued: Vec::new(),
+        wait_ms_left: WAIT_MS_MAX,
+        repetitions_left: REPETITIONS_MAX,
+        large_bytes_left: LARGE_BYTES_MAX,
+    };
+    on_ready();
+    for record in records {
+        clients.read_responses();
+        clients.act(Record { body: &clients.substitute(record.body), ..record });
+        if record.action != PIPELINE {
+            clients.play(Event::Run { millis: 0 });
+        }
+    }
+    let mut node = clients.server.node;
+    node.play_all(clients.slots.into_iter().flatten().map(|slot| Event::Close { slot }));
+    node.commit(RealmId::Register, &[(register::WRITE, register::write(0, 1))]);
+    node
+}
+
+impl Clients {
+    fn play(&mut self, event: Event) {
+        self.server.node.play(event, |turn| {
+            assert!(turn.peak <= MEMORY, "the {} stage exceeds the memory budget", turn.stage);
+            true
+        });
+    }
+
+    /// Returns the slot of an open connection. With `is_raw` it is a new one, without a handshake.
+    fn connect(&mut self, connection: usize, is_raw: bool) -> u32 {
+        if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
+            return slot;
+        }
+        let (slot, protocol) = (self.nth, self.target.protocol(connection));
+        // The gateway rejects client certificates if authentication is on.
+        let is_stranger = connection >= CONNECTIONS / 2 || protocol == Protocol::Gateway;
+        self.play(Event::Connect { slot, protocol, is_stranger });
+        if !is_raw {
+            self.play(Event::Bytes { slot, bytes: self.target.greeting(connection) });
+        }
+        self.play(Event::Run { millis: 0 });
+        *self.slots[connection].insert(slot)
+    }
+
+    fn act(&mut self, record: Record<'_>) {
+        self.nth += 1;
+        let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
+        let (protocol, nth) = (self.target.protocol(connection), self.nth);
+        let slot = self.connect(connection, action == GREET || (action, protocol) == (WRAPPED, Protocol::Zk));
+        let bytes = match (action, protocol) {
+            (CLOSE, _) => return self.play(Event::Close { slot }),
+            (STALL, _) => return self.play(Event::Stall { slot }),
+            (READ, _) => return self.server.node.stalled.clear(),
+            (WAIT, _) => {
+                let millis = u32::from(argument).pow(2).min(self.wait_ms_left);
+                self.wait_ms_left -= millis;
+                return self.play(Event::Run { millis });
+            }
+            (DATAGRAM, Protocol::Dns) => return self.play(Event::Datagram(body.into())),
+            (OTHER, Protocol::Zk) => return self.server.show_page(argument),
+            (OTHER, Protocol::Consul) => return self.server.respond_to_probe(argument, rest),
+            (OTHER, Protocol::Dns) => return self.respond_as_recursor(body),
+            (RAW | GREET, _) => body.into(),
+            (REPEAT, _) => {
+                let count = argument.min(self.repetitions_left);
+                self.repetitions_left -= count;
+                self.nth += u32::from(count);
+                let request = |nth| {
+                    frames::frame(protocol, nth, &replace(rest, REPETITION, format!("{nth:02x}").as_bytes()))
+                };
+                Vec::from_iter((nth..self.nth).map(request)).concat()
+            }
+            (LARGE_WRITE, _) => {
+                let size = (usize::from(argument).pow(2) * 8).min(self.large_bytes_left);
+                self.large_bytes_left -= size;
+                frames::large_write(protocol, nth, size)
+            }
+            (WRAPPED | OTHER, Protocol::Etcd) => {
+                let (headers, content) = split_once(body, b"\n\n").unwrap_or((b"", body));
+                (if action == WRAPPED { frames::grpc } else { frames::http2 })(nth, headers, content)
+            }
+            (WRAPPED, Protocol::Gateway) => frames::websocket(argument, rest),
+            (WRAPPED, Protocol::Consul) => frames::restore(body),
+            (WRAPPED, Protocol::Zk) => {
+                let timeout_ms = (u32::from(argument) * 100).to_be_bytes();
+                frames::frame(protocol, nth, &[&[0; 12][..], &timeout_ms, self.issued(argument)].concat())
+            }
+            (SPLIT, _) => {
+                let mut bytes = frames::frame(protocol, nth, rest);
+                let second = bytes.split_off(bytes.len() * usize::from(argument) / 256);
+                self.play(Event::Bytes { slot, bytes });
+                self.play(Event::Run { millis: 0 });
+                second
+            }
+            _ => frames::frame(protocol, nth, body),
+        };
+        self.play(Event::Bytes { slot, bytes });
+    }
+
+    /// Sends `response` with the id of the node's last query.
+    fn respond_as_recursor(&mut self, response: &[u8]) {
+        let Some((at, query)) = self.server.node.ports.upstream_query.take() else { return };
+        let mut all = Datagrams::default();
+        all.push(RECURSOR, |out| out.extend([&query[..2], response].concat()));
+        self.server.node.on_net(NetEvent::Datagrams { at, all: &all });
+    }
+
+    /// Remembers the values that a fuzzer cannot guess.
+    fn read_responses(&mut self) {
+        for output in std::mem::take(&mut self.server.node.output).into_values() {
+            let after = |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
+            let found = match self.target {
+                Target::Zk => vec![output.get(12..40).filter(|session| session[8..12] == [0, 0, 0, 16])],
+                Target::Etcd => vec![after(b"token\":\"")],
+                Target::Consul => [after(b"ID\":\""), after(b"SecretID\":\"")]
+                    .map(|id| id.filter(|id| id.len() == ID.len() + 1))
+                    .into(),
+                _ => Vec::new(),
+            };
+            for value in found.into_iter().flatten() {
+                if !self.issued.iter().any(|known| known == value) {
+                    self.issued.push(value.into());
+                }
+            }
+        }
+    }
+
+    fn issued(&self, age: u8) -> &[u8] {
+        self.issued.iter().rev().cycle().nth(usize::from(age % 8)).map_or(&[], |value| value)
+    }
+
+    fn substitute(&self, mut body: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        while let Some((front, [digit, rest @ ..])) = split_once(body, ID.as_bytes()) {
+            out.extend([front, self.issued(*digit)].concat());
+            body = rest;
+        }
+        [out, replace(body, LAST_TOKEN, self.issued(0))].concat()
+    }
+}
+
+fn replace(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
+    split_once(bytes, old).map_or_else(|| bytes.into(), |(front, rest)| [front, new, rest].concat())
+}
+
+/// The mutator adds these records, so that the fuzzer need not guess valid requests. The corpus has examples of the other actions.
+pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
+    let connection = rng.below(CONNECTIONS as u64).min(rng.below(2 * CONNECTIONS as u64)) as usize;
+    let action = if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };
+    let argument = vec![rng.next_u64() as u8 >> rng.below(5)];
+    let body = match (action, target.protocol(connection)) {
+        (WRAPPED, Protocol::Etcd) => {
+            let header = rng.pick(&[
+                "token $token",
+                "grpc-encoding gzip",
+                "grpc-timeout 1u",
+                "grpc-timeout 1S",
+                "hasleader true",
+            ]);
+            [header.as_bytes(), b"\n\n", &frames::random_body(Protocol::Etcd, rng)].concat()
+        }
+        (CLOSE | WAIT | STALL | READ | LARGE_WRITE | WRAPPED | OTHER, _) => argument,
+        (GREET, _) => target.greeting(connection),
+        (RAW, Protocol::Etcd) => frames::random_request(Protocol::Http2, rng),
+        (RAW, protocol) => frames::random_request(protocol, rng),
+        (REPEAT | SPLIT, protocol) => [argument, frames::random_body(protocol, rng)].concat(),
+        (_, protocol) => frames::random_body(protocol, rng),
+    };
+    Record { connection, action, body: &body }.encode()
+}
