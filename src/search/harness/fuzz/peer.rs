@@ -339,3 +339,20 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
     }
     Record { connection, action, body: &body }.encode()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The third member stops, but is not removed. So the leader sends its log to the outsider at that address.
+    #[test]
+    #[should_panic(expected = "an outsider has received Append")]
+    fn the_target_notices_a_disclosed_log() {
+        let mut execution = Execution::new(Options(THREE | AS_MEMBER));
+        execution.cluster.stop(2);
+        execution.wait(250);
+        for _ in 0..3 {
+            execution.act_as_outsider(Record { connection: 0, action: WAIT, body: &[20] });
+        }
+    }
+}
