@@ -58,10 +58,15 @@ impl Dns {
             is_reading: false,
             state: None,
             finder: Finder::default(),
-            recursors: Recursors::default(),
+            recursors: Recursors::new(&seed.to_le_bytes()),
             remote: Remote::default(),
             rate: Rate::default(),
         }
+    }
+
+    /// Derives the ids of forwarded queries from `secret` instead of the seed, which the order of answers reveals.
+    pub fn with_secret(self, secret: &[u8]) -> Dns {
+        Dns { recursors: Recursors::new(secret), ..self }
     }
 
     /// Returns the response, or `None` if the query was forwarded to a recursor or another datacenter.
@@ -110,7 +115,7 @@ impl Dns {
             return Some(answer(&question, &found, config, serial));
         }
         let waiting = Waiting::new(question, to, alias);
-        let sent = self.recursors.forward(cx, &config.recursors, &mut self.rng, waiting);
+        let sent = self.recursors.forward(cx, &config.recursors, waiting);
         sent.err().map(|waiting| self.failure(waiting))
     }
 
@@ -187,7 +192,7 @@ impl Dns {
     fn forward_to_next(&mut self, waiting: Box<Waiting>, crowd: &mut impl Crowd<Session>) {
         let mut failed = None;
         crowd.speak(|cx| {
-            failed = self.recursors.forward(cx, &self.config.recursors, &mut self.rng, waiting).err();
+            failed = self.recursors.forward(cx, &self.config.recursors, waiting).err();
         });
         if let Some(waiting) = failed {
             Dns::send(waiting.to, &self.failure(waiting), crowd);

@@ -6,8 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
 use quorate_base::ports::{Ends, Listener};
-use quorate_base::{ConnId, Nanos, Rng};
+use quorate_base::{ConnId, Nanos};
 use quorate_door::{Cx, Numbered};
+use ring::hmac;
 
 use super::answer::Alias;
 use super::question::{DATAGRAM_MAX, Question};
@@ -75,8 +76,10 @@ fn build_query(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
     builder.finish()
 }
 
-#[derive(Default)]
 pub struct Recursors {
+    /// Message ids are signatures of a counter, so that earlier ids reveal nothing about the next.
+    id_key: hmac::Key,
+    ids_drawn: u64,
     /// The queries in flight, by upstream message id.
     waiting: BTreeMap<u16, Box<Waiting>>,
     /// Deadlines and message ids. All queries have the same timeout, so the queue is sorted.
@@ -86,12 +89,22 @@ pub struct Recursors {
 }
 
 impl Recursors {
+    pub fn new(secret: &[u8]) -> Recursors {
+        let id_key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        Recursors { id_key, ids_drawn: 0, waiting: BTreeMap::new(), due: VecDeque::new(), first: 0 }
+    }
+
+    fn draw_id(&mut self) -> u16 {
+        self.ids_drawn += 1;
+        let signature = hmac::sign(&self.id_key, &self.ids_drawn.to_le_bytes());
+        u16::from_le_bytes(*signature.as_ref().first_chunk().expect("a signature has 32 bytes"))
+    }
+
     /// Sends the query to the next recursor. Returns it as an error if none is left or too many queries are in flight.
     pub fn forward(
         &mut self,
         cx: &mut Cx<'_>,
         servers: &[SocketAddr],
-        rng: &mut Rng,
         mut waiting: Box<Waiting>,
     ) -> Result<(), Box<Waiting>> {
         if waiting.failed >= servers.len() || self.waiting.len() >= WAITING_MAX {
@@ -101,7 +114,7 @@ impl Recursors {
         let server = servers[waiting.server];
         // A random id and source port make responses hard to forge.
         let id = loop {
-            let id = rng.next_u64() as u16;
+            let id = self.draw_id();
             if !self.waiting.contains_key(&id) {
                 break id;
             }

@@ -40,7 +40,7 @@ keys! {
 
 pub struct Server {
     config: Arc<Config>,
-    seed: u64,
+    random: fn() -> u64,
     wall_ms: fn() -> u64,
 }
 
@@ -92,10 +92,11 @@ impl quorate_door::Server for Server {
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
         let mut config = config.clone();
         config.datacenters.probe = Some(host.probe);
-        Ok(Server { config: Arc::new(config), seed: (host.random)(), wall_ms: host.wall_ms })
+        Ok(Server { config: Arc::new(config), random: host.random, wall_ms: host.wall_ms })
     }
 
-    fn lane(&self, origin: Origin) -> Dns {
-        Dns::new(self.config.clone(), self.seed ^ u64::from(origin.lane()) << 56, self.wall_ms)
+    fn lane(&self, _: Origin) -> Dns {
+        let secret = [(); 4].map(|()| (self.random)().to_le_bytes());
+        Dns::new(self.config.clone(), (self.random)(), self.wall_ms).with_secret(secret.as_flattened())
     }
 }

@@ -285,3 +285,12 @@ fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     assert_eq!((got.len(), cut.len()), (RATE + 10, 10));
     assert!(cut.iter().all(|(_, bytes)| bytes.len() == all[0].1.len()), "no longer than the question");
 }
+
+/// The order of answers reveals the state of the generator that shuffles them.
+#[test]
+fn the_ids_of_forwarded_queries_do_not_come_from_the_shuffling_generator() {
+    let mut rng = quorate_base::Rng::new(7);
+    let queries = send(&mut world(), LISTENER, &vec![(client(1), bytes("example.com", Rtype::A)); 8]);
+    assert_eq!(queries.len(), 8);
+    assert!(queries.iter().all(|(_, query)| query[..2] != (rng.next_u64() as u16).to_be_bytes()));
+}
