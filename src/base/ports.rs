@@ -142,6 +142,8 @@ pub trait Net {
     fn abort(&mut self, conn: ConnId) {
         self.close(conn);
     }
+    /// Notes that the client has shown valid credentials. A full connection table evicts other clients first.
+    fn mark_authenticated(&mut self, _conn: ConnId) {}
     /// Connects; the answer is `Dialled` or `DialFailed`.
     fn dial(&mut self, token: u64, to: SocketAddr);
     /// Sends all of them at once, from the address of this listener. Datagrams for which the network has no room are lost.

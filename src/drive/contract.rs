@@ -17,6 +17,7 @@ use crate::config::Runtime;
 use crate::{Dir, Doorbell, Setup, run};
 
 mod datagrams;
+mod eviction;
 mod peers;
 
 #[path = "../../tests/support/ports.rs"]
@@ -159,6 +160,7 @@ impl Station for Probe {
                 talk.since_pause += bytes.len();
                 match talk.at {
                     Some(Listener::PEERS) => self.dials.extend(self.dials_when_asked.take()),
+                    Some(ECHO) if bytes == b"!" => ports.mark_authenticated(conn),
                     Some(RESTING) if talk.since_pause > 100_000 => {
                         talk.since_pause = 0;
                         talk.resume_at = Some(now.plus(Nanos::from_millis(50)));

@@ -4,12 +4,13 @@
 //! This runtime is smaller than the ring and slower: bytes are copied once more, and every request is a task. An idle connection
 //! has a receive buffer here, and `Setup::buffers` has no effect.
 
+mod disk;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -21,14 +22,15 @@ use ::glommio::io::{DmaFile, OpenOptions};
 use ::glommio::net::{TcpListener as Listener, TcpStream, UdpSocket};
 use ::glommio::{LocalExecutorBuilder, Placement, spawn_local, timer};
 use futures_lite::{AsyncRead, AsyncWrite, FutureExt, future};
-use quorate_base::ports::{self, Datagrams, Disk, DiskEvent, DiskFault, Ended, File, Net, NetEvent, Turn};
-use quorate_base::{Block, BlockMut, ConnId, Nanos, PAGE};
+use quorate_base::ports::{self, Datagrams, DiskEvent, Ended, File, Net, NetEvent, Turn};
+use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::station::{Ports, Station};
 
 use crate::bell::Doorbell;
+use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::datagrams::DatagramSockets;
-use crate::dir::{Dir, fault};
+use crate::dir::Dir;
 use crate::link_watch::LinkWatch;
 use crate::round::Round;
 use crate::setup::{PEERS_MAX, Setup};
@@ -136,6 +138,9 @@ struct Executor {
     /// Connections with other nodes.
     link_watch: LinkWatch,
     peers: usize,
+    clients: ClientTable,
+    /// Evicted connections whose readers have not ended yet.
+    evicted: Vec<ConnId>,
     connections_max: usize,
     dial_limit: Duration,
     dir: Option<Arc<Dir>>,
@@ -166,6 +171,8 @@ async fn drive<S: Station>(setup: Setup, mut station: S) -> io::Result<S> {
         generation: 0,
         link_watch: LinkWatch::default(),
         peers: 0,
+        clients: ClientTable::new(setup.connections_max),
+        evicted: Vec::new(),
         connections_max: setup.connections_max,
         dial_limit: Duration::from_nanos(setup.dial_limit.0),
         dir: setup.dir,
@@ -324,7 +331,14 @@ impl Executor {
         match event {
             Event::Accepted(at, stream) => {
                 let Ok(from) = stream.peer_addr() else { return };
-                if let Some(conn) = self.insert(stream, at == ports::Listener::PEERS) {
+                let is_peer = at == ports::Listener::PEERS;
+                if !is_peer {
+                    self.make_room(now, station);
+                }
+                if let Some(conn) = self.insert(stream, is_peer) {
+                    if !is_peer {
+                        self.clients.insert(conn, from.ip());
+                    }
                     self.counters.accepted.add(1);
                     station.on_net(now, NetEvent::Accepted { conn, at, from, by: None }, self);
                 }
@@ -372,6 +386,11 @@ impl Executor {
                 talk.shutdown(libc::SHUT_RDWR);
                 self.talks.remove(&talk.conn.slot);
                 self.peers -= usize::from(talk.is_peer);
+                if let Some(at) = self.evicted.iter().position(|conn| *conn == talk.conn) {
+                    self.evicted.swap_remove(at);
+                } else if !talk.is_peer {
+                    self.clients.remove(talk.conn);
+                }
                 self.free.push(talk.conn.slot);
                 if was == Phase::Open {
                     station.on_net(now, NetEvent::Ended { conn: talk.conn, why }, self);
@@ -404,10 +423,32 @@ impl Executor {
         }
     }
 
+    fn client_count(&self) -> usize {
+        self.talks.len() - self.peers - self.evicted.len()
+    }
+
+    /// Evicts a client if the table is full.
+    fn make_room<S: Station>(&mut self, now: Nanos, station: &mut S) {
+        if self.client_count() < self.connections_max || self.evicted.len() >= EVICTED_MAX {
+            return;
+        }
+        let Some(conn) = self.clients.evict() else { return };
+        self.counters.accepts_refused.add(1);
+        self.evicted.push(conn);
+        let talk = self.talks[&conn.slot].clone();
+        talk.shutdown(libc::SHUT_RDWR);
+        if let Some(buffer) = talk.held.take() {
+            talk.give_back(buffer);
+        }
+        if talk.phase.replace(Phase::Dead) == Phase::Open {
+            station.on_net(now, NetEvent::Ended { conn, why: Ended::Broken }, self);
+        }
+    }
+
     fn insert(&mut self, stream: TcpStream, is_peer: bool) -> Option<ConnId> {
         let (count, max) = match is_peer {
             true => (self.peers, PEERS_MAX),
-            false => (self.talks.len() - self.peers, self.connections_max),
+            false => (self.client_count(), self.connections_max),
         };
         if count >= max {
             self.counters.accepts_refused.add(1);
@@ -508,6 +549,10 @@ impl Net for Executor {
         }
     }
 
+    fn mark_authenticated(&mut self, conn: ConnId) {
+        self.clients.mark_authenticated(conn);
+    }
+
     fn abort(&mut self, conn: ConnId) {
         self.find(conn).into_iter().for_each(|talk| talk.shutdown(libc::SHUT_RDWR));
         self.close(conn);
@@ -537,64 +582,4 @@ impl Net for Executor {
             self.await_datagrams(made);
         }
     }
-}
-
-impl Disk for Executor {
-    fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
-        self.counters.disk_writes.add(1);
-        self.counters.disk_write_bytes.add(block.padded().len() as u64);
-        let open = self.opener(file);
-        self.operate(async move {
-            let write = async {
-                let open = open.await?;
-                let mut buffer = open.alloc_dma_buffer(block.padded().len());
-                buffer.as_bytes_mut().copy_from_slice(block.padded());
-                let moved = open.write_at(buffer, offset).await?;
-                check(moved, block.padded().len())
-            };
-            DiskEvent::Written { token, result: told("write", file, offset, write.await) }
-        });
-    }
-
-    fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
-        self.counters.disk_reads.add(1);
-        let open = self.opener(file);
-        self.operate(async move {
-            let read = async {
-                let bytes = open.await?.read_at_aligned(offset, len).await?;
-                check(bytes.len(), len)?;
-                let mut block = BlockMut::with_capacity(len);
-                block.extend(&bytes);
-                Ok(block.freeze())
-            };
-            DiskEvent::Read { token, result: told("read", file, offset, read.await) }
-        });
-    }
-
-    fn create(&mut self, token: u64, file: File, len: u64) {
-        self.slow.as_mut().expect("a station with a disk has a directory").create(token, file, len);
-    }
-
-    fn end(&mut self, token: u64, file: File, len: u64) {
-        self.slow.as_mut().expect("a station with a disk has a directory").end(token, file, len);
-    }
-
-    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.slow.as_mut().expect("a station with a disk has a directory").release(token, file, ranges);
-    }
-
-    fn remove(&mut self, token: u64, file: File) {
-        self.files.borrow_mut().remove(&file);
-        self.slow.as_mut().expect("a station with a disk has a directory").remove(token, file);
-    }
-}
-
-fn check(moved: usize, wanted: usize) -> io::Result<()> {
-    let short = || io::Error::other(format!("only {moved} of {wanted} bytes were transferred"));
-    if moved == wanted { Ok(()) } else { Err(short()) }
-}
-
-fn told<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {
-    assert!(offset.is_multiple_of(PAGE as u64), "whole pages only");
-    result.map_err(|e| fault(operation, file, offset, e))
 }

@@ -415,6 +415,10 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         self.ports.throttle(conn, paused);
     }
 
+    fn mark_authenticated(&mut self, conn: ConnId) {
+        self.ports.mark_authenticated(conn);
+    }
+
     fn abort(&mut self, conn: ConnId) {
         if let Some(tls) = self.tls.as_deref_mut()
             && find(&mut tls.links, conn).is_some()

@@ -8,6 +8,7 @@
 pub mod admin;
 mod bell;
 pub mod budget;
+mod client_table;
 mod clock;
 pub mod config;
 #[cfg(test)]

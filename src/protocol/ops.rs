@@ -64,6 +64,13 @@ pub const UPDATE: u8 = 8;
 /// range; otherwise the user must be root. The answer is a picture instead of bytes.
 pub const PICTURE: u8 = 0xf1;
 
+/// Returns what follows `PICTURE`, if the query asks for a picture. An ordinary query begins with its key, which may begin with the
+/// same byte. Such a query is invalid without that byte.
+#[inline]
+pub fn strip_picture(query: &[u8]) -> Option<&[u8]> {
+    query.strip_prefix(&[PICTURE]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
+}
+
 /// The maximum length of a key.
 pub const KEY_MAX: usize = 16_000;
 /// The maximum number of compares, and of operations in either branch, on one level of a transaction.

@@ -187,6 +187,22 @@ fn word(bytes: &[u8]) -> Option<u64> {
 }
 
 impl Session {
+    fn slot(&self, request: u64) -> Option<&Slot> {
+        self.slots.get((request % u64::from(self.window)) as usize)
+    }
+
+    fn find(&self, request: u64) -> Request<'_> {
+        match self.slot(request) {
+            Some(slot) if slot.request == request && slot.lost => Request::Refused(Status::ResultLost),
+            Some(slot) if slot.request == request => Request::Answered(&slot.result),
+            Some(slot) if slot.request > request => Request::Refused(Status::Stale),
+            _ if request.saturating_add(u64::from(self.window)) <= self.high => {
+                Request::Refused(Status::Stale)
+            }
+            _ => Request::New,
+        }
+    }
+
     /// `window u16 | zero u16 | ttl_ms u32 | high u64`, then per kept request in slot order
     /// `request u64 | length u32 | result`.
     fn encode(&self) -> Vec<u8> {
@@ -352,30 +368,17 @@ impl Core {
 
     /// Determines whether a session's request is new, already answered, or must be rejected.
     pub fn request(&mut self, session: u64, request: u64, now: Nanos) -> Request<'_> {
-        let Some(known) = self.sessions.get(&session) else {
-            return match planted::is(Bug::ServeGoneSession) {
-                true => Request::New,
-                false => Request::Refused(Status::SessionGone),
-            };
-        };
-        self.timers.touch(session, now);
-        if let Some(slot) = known.slots.get((request % u64::from(known.window)) as usize) {
-            if slot.request == request {
-                self.drops.answered += 1;
-                return if slot.lost {
-                    Request::Refused(Status::ResultLost)
-                } else {
-                    Request::Answered(&slot.result)
-                };
-            }
-            if slot.request > request {
-                return Request::Refused(Status::Stale);
-            }
+        if let Some(known) = self.sessions.get(&session) {
+            self.timers.touch(session, now);
+            self.drops.answered += u64::from(known.slot(request).is_some_and(|slot| slot.request == request));
+            return known.find(request);
         }
-        if request.saturating_add(u64::from(known.window)) <= known.high {
-            return Request::Refused(Status::Stale);
-        }
-        Request::New
+        if planted::is(Bug::ServeGoneSession) { Request::New } else { Request::Refused(Status::SessionGone) }
+    }
+
+    /// Like `request`, without side effects.
+    pub(crate) fn find_request(&self, session: u64, request: u64) -> Request<'_> {
+        self.sessions.get(&session).map_or(Request::Refused(Status::SessionGone), |known| known.find(request))
     }
 
     /// Keeps the result of a request that was just executed.

@@ -8,6 +8,7 @@ pub mod catalog;
 pub mod core;
 pub mod kv;
 pub mod machine;
+pub mod precheck;
 pub mod refuse;
 pub mod register;
 pub mod tree;

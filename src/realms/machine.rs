@@ -17,7 +17,7 @@ use super::kv::{self, Kv, Picture};
 use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::{self, V2};
-use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, reply};
+use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, precheck, reply};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE: u16 = 4;
@@ -312,7 +312,7 @@ impl Machine {
 
     /// A picture of the keys, if the query requests one.
     pub fn picture(&self, realm: u8, query: &[u8]) -> Option<Arc<Picture>> {
-        let wanted = realm == RealmId::Kv as u8 && query.first() == Some(&kv::ops::PICTURE);
+        let wanted = realm == RealmId::Kv as u8 && kv::ops::strip_picture(query).is_some();
         wanted.then(|| self.kv.picture())
     }
 
@@ -329,6 +329,9 @@ impl Machine {
     /// Answers a query. An unknown realm gets a refusal.
     pub fn read(&self, realm: u8, query: &[u8], out: &mut Vec<u8>) {
         match self.realm(realm) {
+            _ if let Some(command) = precheck::open_query(realm, query) => {
+                self.precheck(&command, &mut Mark::default(), out);
+            }
             Some(found) => found.read(query, out),
             None => reply::bare(out, reply::Status::Malformed, 0),
         }
@@ -337,6 +340,10 @@ impl Machine {
     /// Answers as much of a query as the budget allows. See `Realm::read_on`.
     pub fn read_on(&self, realm: u8, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
         match self.realm(realm) {
+            _ if let Some(command) = precheck::open_query(realm, query) => {
+                self.precheck(&command, mark, out);
+                Flow::Done
+            }
             Some(found) => found.read_on(query, mark, out),
             None => {
                 reply::bare(out, reply::Status::Malformed, 0);

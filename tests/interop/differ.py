@@ -19,6 +19,7 @@ from jute import Body, Closed, Conn, acl, buf, i32, i64, vector
 OPEN = [(31, "world", "anyone")]
 SESSIONS = 3
 NO_AUTH = -102
+WRITES = (jute.CREATE, jute.CREATE2, jute.CREATE_CONTAINER, jute.CREATE_TTL, jute.DELETE, jute.SET_DATA, jute.SET_ACL, jute.RECONFIG)
 
 # Intended differences, each with its reason. `allowed` below applies them.
 KNOWN = """
@@ -26,6 +27,7 @@ KNOWN = """
 - sync echoes a path beyond the basic plane as it came; the reference re-encodes it (not generated here)
 - containers are reaped every minute, but not at the same time: a run should take less
 - a request that does not parse (-5): the reference gives some of them a zxid, ours none
+- a write that changes nothing takes no zxid here if its permission was checked before the log (docs/security.md)
 - createSession (-10) as a request: the reference answers with a second handshake, ours with Unimplemented
 - a record whose inner length cannot be: ours hangs up, the reference answers -5 (not generated here)
 - setWatches tells of nodes that the client may not read in the reference, as no other event does, and not here: the
@@ -309,7 +311,7 @@ class Differ:
             record = self.readable(at, record)
         if what == "call":
             xids = self.both(lambda side: side.conns[at].send(code, record, xid))
-            heard = self.allowed([hear(side, at, code, sent) for side, sent in zip(self.sides, xids)])
+            heard = self.allowed(code, [hear(side, at, code, sent) for side, sent in zip(self.sides, xids)])
             self.same(label, heard)
             self.calls += 1
             if heard[0] == ("closed",) or heard[0][1] in (-6, -115):
@@ -337,10 +339,13 @@ class Differ:
             kept.append(vector([buf(path) for path, pair in zip(paths, errors) if NO_AUTH not in pair]))
         return i64(since) + b"".join(kept)
 
-    def allowed(self, heard):
+    def allowed(self, code, heard):
         """Applies `KNOWN`."""
         left, right = heard
-        if len(left) > 1 and len(right) > 1 and left[1] == right[1] == -5:
+        if len(left) == 1 or len(right) == 1:
+            return heard
+        may_be_unlogged = code == jute.MULTI or code in WRITES and left[1] != 0
+        if left[1] == right[1] == -5 or may_be_unlogged and abs(left[0] - right[0]) == 1:
             # Only the next write reveals each server's current zxid.
             zxids = self.both(lambda side: side.conns[0].call(jute.SET_DATA, buf(self.script.top) + buf(b"") + i32(-1))[0])
             left_at, right_at = (side.zxid(zxid) for side, zxid in zip(self.sides, zxids))

@@ -12,6 +12,8 @@
 //!   later write of its lane. It waits for an earlier write only if `Cx::read_after` names one, and is then answered between that
 //!   write's outcome and the next. A session that must keep FIFO order, as in ZooKeeper, can therefore issue reads and writes as
 //!   they arrive.
+//! - **Permissions**: a door checks a write with a linearizable read before it logs it, unless the connection has shown that it may
+//!   write. See `Cx::precheck`.
 //! - **Responses** are bytes appended to `Cx::out`. They are sent together at the end of the turn.
 //! - **Back-pressure**: if `Cx::admits` returns false, `on_bytes` leaves the frame unread and returns `Stop::Permits`. When
 //!   permits are free again, the edge offers the waiting frames, oldest connection first. A request that a session has already
@@ -24,6 +26,7 @@ pub mod exchange;
 pub mod jwt;
 mod link;
 mod pending;
+mod precheck;
 pub mod probe;
 pub mod secret;
 mod server;

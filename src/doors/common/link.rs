@@ -26,6 +26,8 @@ pub struct Link {
     pub awaits_reader: bool,
     /// The alarm also fires as soon as the lane admits requests again.
     pub awaits_permit: bool,
+    /// The client has shown valid credentials.
+    pub is_authenticated: bool,
     pub reads: ReadWindow,
 }
 
@@ -45,6 +47,7 @@ impl Default for Link {
             alarm: Nanos::MAX,
             awaits_reader: false,
             awaits_permit: false,
+            is_authenticated: false,
             reads: ReadWindow::default(),
         }
     }

@@ -167,6 +167,8 @@ pub struct PendingRequests {
     pub evicted: Vec<(ConnId, &'static str)>,
     /// Connections with a request that timed out, each with the reason.
     pub late: Vec<(ConnId, &'static str)>,
+    /// Connections that have shown their first valid credentials in this turn.
+    pub authenticated: Vec<ConnId>,
     pub changes: Vec<(u64, MemberChange)>,
     pub spent: usize,
     /// Outgoing datagrams, grouped by listener.
@@ -285,6 +287,17 @@ impl<'a> Cx<'a> {
         self.link.closing.get_or_insert(why);
     }
 
+    /// Notes that the client has shown valid credentials. See `Net::mark_authenticated`.
+    pub fn mark_authenticated(&mut self) {
+        if !std::mem::replace(&mut self.link.is_authenticated, true) {
+            self.pending.authenticated.push(self.conn);
+        }
+    }
+
+    pub fn is_authenticated(&self) -> bool {
+        self.link.is_authenticated
+    }
+
     pub fn is_hanging_up(&self) -> bool {
         self.link.closing.is_some()
     }
@@ -339,6 +352,7 @@ impl PendingRequests {
             issued: 0,
             evicted: Vec::new(),
             late: Vec::new(),
+            authenticated: Vec::new(),
             changes: Vec::new(),
             spent: 0,
             datagrams: Vec::new(),

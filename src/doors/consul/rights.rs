@@ -3,6 +3,8 @@
 
 use quorate_door::Standing;
 use quorate_realms::catalog::State;
+use quorate_realms::catalog::grants::Kind;
+use quorate_realms::catalog::rights::ANONYMOUS;
 
 use crate::config::Config;
 use crate::context::Context;
@@ -13,6 +15,12 @@ pub use quorate_realms::catalog::rules::{Access, On};
 
 pub use crate::config::Guard;
 pub use crate::request::Right;
+
+/// Whether the client has sent a valid token other than the anonymous one.
+pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool {
+    config.guard != Guard::Off
+        && state.grant_named(Kind::Token, &request.token).is_some_and(|id| id != ANONYMOUS)
+}
 
 /// Resolves the request's token and checks the permissions that apply to the whole route. See the table in the README.
 pub fn admit<'a>(

@@ -10,7 +10,7 @@ use crate::codec::calls::Request;
 use crate::codec::grpc::{self, NO_LEADER, TIMED_OUT, code, refusal};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::config::LEVEL;
-use crate::realm::{IGNORED, LOGIN, PROBE, RESOLVE, V2_API};
+use crate::realm::{IGNORED, LOGIN, PRECHECK, PROBE, RESOLVE, V2_API};
 use crate::respond::room;
 use crate::services::watch::OF_WATCHES;
 use crate::state::call::{Phase, left_behind};
@@ -147,7 +147,11 @@ impl Session {
         if token & V2_API != 0 {
             return self.on_v2_reply(door, cx, stream, found);
         }
+        if token & RESOLVE != 0 {
+            return self.on_lookup(door, cx, stream, token & PRECHECK != 0, found);
+        }
         let result = match answer {
+            Answer::Found(answer) if token & PRECHECK != 0 => self.on_precheck(door, cx, stream, answer),
             Answer::Found(reply) => self.on_found(door, cx, stream, reply),
             Answer::Picture(picture) => self.on_picture(cx, stream, picture),
             Answer::Changed(verdict) => self.on_changed(door, cx, stream, verdict),

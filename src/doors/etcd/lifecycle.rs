@@ -2,8 +2,8 @@
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, LISTS_MAX, Level};
+use quorate_realms::kv::ops::Act;
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
 use quorate_wire::protobuf::within;
 
 use crate::codec::calls::{Method, Request};
@@ -11,7 +11,7 @@ use crate::codec::grpc::{self, AUTH_OLD, NAME_IGNORED, NO_LEADER, Refusal, TIMED
 use crate::codec::range;
 use crate::config::LEVEL;
 use crate::jwt::{self, Claims};
-use crate::realm::{RESOLVE, auth_command, read_picture};
+use crate::realm::{PRECHECK, RESOLVE, auth_command, kv_write, read_picture};
 use crate::services::auth::decode_user;
 use crate::state::call::{Call, Phase, left_behind};
 use crate::state::lane::Etcd;
@@ -60,6 +60,7 @@ impl Session {
             token,
             ended: false,
             renewing: 0,
+            unchecked: Default::default(),
             next_id: 0,
             message: Vec::new(),
             phase: Phase::Receiving,
@@ -82,8 +83,8 @@ impl Session {
         }
         if let Some(act) = lookup {
             self.conn().is_overdrawn |= !cx.admits();
-            let payload = act.encode();
-            cx.write(&auth_command(0), RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
+            let precheck = if matches!(act, Act::Resolve { .. }) { PRECHECK } else { 0 };
+            cx.precheck(&auth_command(0), RESOLVE | precheck | u64::from(stream), &act.encode());
         }
         let conn = self.conn();
         if until < conn.alarm {
@@ -146,7 +147,10 @@ impl Session {
                             self.park_message(stream, message, Phase::Compressed);
                             cx.alarm_when_admitted();
                         }
-                        Err(_) => return self.fail(door, cx, stream, &grpc::USER_EMPTY),
+                        Err(_) => {
+                            cx.precheck(&kv_write(user), PRECHECK | u64::from(stream), &[]);
+                            self.hold_for_precheck(stream, message, true);
+                        }
                     }
                 }
             }
@@ -199,18 +203,15 @@ impl Session {
         conn.is_overdrawn |= method.is_stream() && !is_admitted;
         conn.counts.on_request(method, message.len());
         cx.user = conn.server.call(stream).map_or(0, |call| call.user);
-        if method.sets_password() || is_unauthenticated(cx, cx.user) && method.logs_as_user() {
-            let Some(call) = conn.server.call(stream) else { return };
-            (call.message, call.phase) = (message.to_vec(), Phase::Checking);
-            // With authentication on, only root may ask the empty query. It is linearizable, because this node may lag.
-            return cx.read(RealmId::Kv, Level::Linearizable, u64::from(stream), |_| {});
+        if cx.user != 0 {
+            cx.mark_authenticated();
         }
-        if let Err(refused) = self.execute(door, cx, stream, method, message) {
+        if let Err(refused) = self.check_and_execute(door, cx, stream, method, message) {
             self.fail(door, cx, stream, &refused);
         }
     }
 
-    fn park_message(&mut self, stream: u32, message: &[u8], phase: Phase) {
+    pub(crate) fn park_message(&mut self, stream: u32, message: &[u8], phase: Phase) {
         let conn = self.conn();
         let Some(call) = conn.server.call(stream) else { return };
         (call.message, call.phase) = (message.to_vec(), phase);

@@ -18,7 +18,7 @@ pub(crate) const PROBE: u64 = 1 << 33;
 
 /// Token bit: the outcome of the write is ignored.
 pub(crate) const IGNORED: u64 = 1 << 32;
-/// Token bit: the write looks up the user of an auth token or a certificate.
+/// Token bit: the read or write looks up the user of an auth token or a certificate.
 pub(crate) const RESOLVE: u64 = 1 << 34;
 /// Token bit: the write logs a user in.
 pub(crate) const LOGIN: u64 = 1 << 35;
@@ -34,6 +34,9 @@ pub(crate) const MOVER: u64 = 1 << 37;
 
 /// Token bit: the write or read belongs to the v2 API.
 pub(crate) const V2_API: u64 = 1 << 36;
+
+/// Token bit: the read is a precheck. Together with `RESOLVE`, it is that of a simple token, which is then looked up in the log.
+pub(crate) const PRECHECK: u64 = 1 << 38;
 
 /// A write to the keys, on behalf of `user`.
 pub(crate) fn kv_write(user: u32) -> Write {

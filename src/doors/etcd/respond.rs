@@ -73,6 +73,9 @@ impl Session {
             by.expire();
         }
         let conn = self.conn();
+        if refused.code == code::PERMISSION_DENIED {
+            conn.writer = None;
+        }
         conn.count_end(Some(cx.now), stream, refused.code);
         if conn.web.contains_key(&stream) {
             return self.refuse_json(cx, stream, refused);

@@ -86,6 +86,7 @@ impl Native {
         let is_heard = crowd.visit(conn, |session, cx| {
             if let Some((id, ttl_ms)) = opened {
                 session.join(self, cx, id, ttl_ms);
+                session.is_resumed = false;
             }
             session.on_outcome(cx, request, outcome);
         });
@@ -115,6 +116,6 @@ fn span(ttl_ms: u32) -> Nanos {
     Nanos::from_millis(u64::from(ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX)))
 }
 
-fn core_write(kind: u8) -> Write {
+pub(super) fn core_write(kind: u8) -> Write {
     Write { realm: RealmId::Core, kind, feature: 0, principal: 0, session: 0, request: 0 }
 }

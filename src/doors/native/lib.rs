@@ -5,6 +5,7 @@
 //! a client can submit are `kv` writes and the opening and closing of its own session.
 
 mod exactly_once;
+mod precheck;
 mod server;
 mod session;
 mod sessions;

@@ -15,6 +15,7 @@ use quorate_state::RealmId;
 use rkyv::rancor::Failure;
 
 use crate::Native;
+use crate::precheck::{self, Progress};
 use crate::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
@@ -22,6 +23,9 @@ use crate::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
 pub struct Session {
     pub(super) from: IpAddr,
     greeted: bool,
+    pub(super) precheck: Progress,
+    /// Another connection has opened the exactly-once session.
+    pub(super) is_resumed: bool,
     /// The exactly-once session that writes belong to; 0 for none.
     pub(super) client: u64,
     pub(super) ttl: Nanos,
@@ -60,6 +64,8 @@ impl Session {
         Session {
             from,
             greeted: false,
+            precheck: Progress::None,
+            is_resumed: false,
             client: 0,
             ttl: Nanos(0),
             seen: 0,
@@ -83,8 +89,14 @@ impl Session {
                     rest = before;
                     break Stop::Session;
                 }
+                Ok(Front::Frame(head, _)) if self.greeted && self.awaits_precheck(cx, &head) => {
+                    rest = before;
+                    break Stop::Session;
+                }
                 Ok(Front::Frame(head, body)) => {
-                    if let Err(refusal) = self.on_frame(door, cx, &head, body) {
+                    if std::mem::take(&mut self.precheck) != Progress::Answered
+                        && let Err(refusal) = self.on_frame(door, cx, &head, body)
+                    {
                         say_error(cx, head.request, &refusal);
                     }
                 }
@@ -154,6 +166,7 @@ impl Session {
             return Err(Fault::Malformed.into());
         };
         self.greeted = true;
+        self.is_resumed = hello.session != 0;
         self.seen = if planted::is(Bug::ForgetSeen) { 0 } else { hello.seen };
         self.join(door, cx, hello.session, hello.ttl_ms);
         let welcome = Welcome { body_max: wire::BODY_MAX }.encode();
@@ -168,10 +181,6 @@ impl Session {
     fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Refusal> {
         let archive = ops::Write::open(body).ok_or(Fault::Malformed)?;
         archive.check()?;
-        // This protocol has no users. The write of a session may be a repeat, whose outcome only the log knows.
-        if self.client == 0 && cx.standing().has_users() {
-            return Err(Status::UserEmpty.into());
-        }
         if self.client != 0 && request == 0 {
             return Err(Fault::Number.into());
         }
@@ -221,7 +230,7 @@ impl Session {
         if ask.key.is_empty() || ask.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
-        if self.watching.has(request) {
+        if self.watching.has(request) || request == precheck::TOKEN % REQUEST_MAX {
             return Err(Fault::Number.into());
         }
         let want = Want {
@@ -277,6 +286,9 @@ impl Session {
 
     pub(super) fn on_answer(&mut self, door: &mut Native, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
         let found = if let Answer::Found(bytes) = answer { Some(bytes) } else { None };
+        if token == precheck::TOKEN {
+            return self.on_precheck(cx, found);
+        }
         if token & watch::OURS != 0 {
             return door.watches.on_answer(self, cx, token, found);
         }
@@ -381,7 +393,7 @@ impl From<Status> for Refusal {
     }
 }
 
-fn say_error(cx: &mut Cx<'_>, request: u64, refusal: &Refusal) {
+pub(super) fn say_error(cx: &mut Cx<'_>, request: u64, refusal: &Refusal) {
     let (code, text): (u16, &dyn Display) = match refusal {
         Refusal::Door(fault) => (*fault as u16, fault),
         Refusal::Realm(status) => (*status as u16, status),

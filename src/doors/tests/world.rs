@@ -11,7 +11,7 @@ use quorate_doors::native::{
     self,
     wire::{self, Front, Head},
 };
-use quorate_doors::{Bounds, Doors, consul};
+use quorate_doors::{Bounds, Doors, Standing, consul};
 use quorate_pipeline::edge::{Edge, Lanes, Limits, rig};
 use quorate_pipeline::lane::{Rx, Tx, lane};
 use quorate_pipeline::parcel::{Changes, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
@@ -27,6 +27,7 @@ pub const SESSIONS_MAX: u32 = 100;
 pub struct Wires {
     pub sending: BTreeMap<ConnId, Vec<u8>>,
     pub closed: Vec<ConnId>,
+    pub authenticated: Vec<ConnId>,
     /// Sends to these connections do not complete.
     pub stuck: Vec<ConnId>,
     /// Sent datagrams, as (listener, destination, bytes).
@@ -40,6 +41,9 @@ impl Net for Wires {
     fn pause(&mut self, _conn: ConnId, _paused: bool) {}
     fn close(&mut self, conn: ConnId) {
         self.closed.push(conn);
+    }
+    fn mark_authenticated(&mut self, conn: ConnId) {
+        self.authenticated.push(conn);
     }
     fn dial(&mut self, _token: u64, _to: SocketAddr) {
         panic!("an edge never dials");
@@ -76,6 +80,8 @@ pub struct World {
     /// Bytes sent, by connection.
     got: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
+    /// The standing that the edge has.
+    standing: Arc<Standing>,
 }
 
 impl World {
@@ -135,6 +141,7 @@ impl World {
             checked: 0,
             got: BTreeMap::new(),
             generation: 0,
+            standing: Arc::default(),
         }
     }
 
@@ -269,6 +276,7 @@ impl World {
             }
         }
         self.machine.end_batch();
+        self.standing.pulse.publish_access_control(&self.machine);
         outcomes.changes = Arc::new(changes);
         self.from_apply.send(EdgeOut::Outcomes(outcomes));
     }
@@ -285,6 +293,9 @@ impl World {
     }
 
     pub fn say(&mut self, news: EdgeOut) {
+        if let EdgeOut::Standing(standing) = &news {
+            self.standing = standing.clone();
+        }
         self.from_order.send(news);
     }
 

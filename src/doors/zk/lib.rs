@@ -5,6 +5,7 @@
 //!
 //! - `wire` encodes frames. `handshake` and `locals` open sessions.
 //! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `refusals` writes the audit log.
+//! - `precheck` keeps writes without permission out of the log.
 //! - `sort` classifies requests, and `session` keeps them in order. `long` and `reconfig` handle those that take several steps.
 //! - `watches` stores the watches, and `tables` handles the requests that add and remove them.
 //! - `words` and `pages` serve the four-letter words and admin pages from `board`, `conn_stats` and `lists`.
@@ -22,6 +23,7 @@ mod login;
 mod long;
 pub mod pages;
 mod passwords;
+mod precheck;
 mod reconfig;
 mod refusals;
 pub mod sasl;
@@ -159,6 +161,8 @@ pub struct Zk {
     /// When the door last received bytes.
     now: Nanos,
     audit: Audit,
+    /// This lane has seen a denied write. The built-in read-only ACL can cause one, although `Tree::has_acls` is false.
+    has_denied_write: bool,
 }
 
 impl Zk {
@@ -186,6 +190,7 @@ impl Zk {
             announced: false,
             now: Nanos(0),
             audit: Audit::default(),
+            has_denied_write: false,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
 use quorate_base::Nanos;
+use quorate_door::Cx;
 use quorate_realms::tree::acl::Scheme;
 use quorate_realms::tree::jute::{Reader, Write as _};
 use quorate_realms::tree::ops::code;
@@ -40,8 +41,8 @@ impl Session {
 
     /// Runs one step of a SASL login and returns the error code and body. Without SASL users, responds with a null token, as
     /// ZooKeeper does.
-    pub(super) fn on_sasl(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> (i32, Vec<u8>) {
-        let mut body = Vec::new();
+    pub(super) fn on_sasl(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> (i32, Vec<u8>) {
+        let (now, mut body) = (cx.now, Vec::new());
         let Some(users) = door.users.clone() else {
             door.refuse(self, now, "sasl", b"", "SASL is not configured; see --zk-sasl");
             body.put_nullable(None);
@@ -64,6 +65,7 @@ impl Session {
                 if is_super(&user) && self.ids.add(Scheme::Super, b"") {
                     tell(self, "sasl", user.as_bytes(), |act| act.log("done", "authenticated as superuser"));
                 }
+                cx.mark_authenticated();
                 body.put_bytes(&reply);
                 (code::OK, body)
             }

@@ -23,6 +23,7 @@ use super::conn_stats::{Answered, ConnStats};
 use super::item::{Item, Step};
 use super::locals::{RISEN, Scope};
 use super::long::Longs;
+use super::precheck::Precheck;
 use super::reconfig::Reconfig;
 use super::sort::{Class, Sort, check, class_of, is_list, is_table, watched_path};
 use super::{Zk, keeper, scans, tables, wire, words};
@@ -62,7 +63,8 @@ pub struct Session {
     /// The client has read Keeper's feature flags, so it expects Keeper's form of `multiRead`.
     is_keeper: bool,
     pub(super) heard: Nanos,
-    queue: VecDeque<Item>,
+    pub(super) precheck: Precheck,
+    pub(super) queue: VecDeque<Item>,
     /// Long reads in progress. They precede all items in `queue`.
     pub(super) long: Longs,
     /// Items at the front of the queue that wait for nothing but their answer.
@@ -75,9 +77,9 @@ pub struct Session {
     /// The lane's sequence number of this connection's last write, or 0.
     written: u64,
     /// The zxid of the last response from the realm.
-    shown: u64,
+    pub(super) shown: u64,
     /// The sum of `Item::bytes` over the queue.
-    held_bytes: usize,
+    pub(super) held_bytes: usize,
     /// Fields of the handshake request, kept until it is answered.
     pub(super) last_zxid: i64,
     pub(super) wants_flag: bool,
@@ -103,6 +105,7 @@ impl Session {
             reconfigures: false,
             is_keeper: false,
             heard: cx.now,
+            precheck: Precheck::Needed,
             queue: VecDeque::new(),
             long: None,
             issued: 0,
@@ -181,6 +184,7 @@ impl Session {
             let full = self.queue.len() >= WINDOW
                 || self.held_bytes >= HELD_MAX
                 || self.lists as usize >= LISTS_MAX
+                || self.precheck.blocks_input()
                 || self.has_many_long();
             if is_unread || matches!(self.phase, Phase::Opening | Phase::Word(_)) || full {
                 break Stop::Session;
@@ -249,7 +253,8 @@ impl Session {
                 if self.scope == Scope::Local {
                     self.rise_for(door, cx, head.code, record);
                 }
-                if self.issued == self.queue.len() && self.may_ask(head.code) && !item.is_scan {
+                let is_held = self.holds_for_precheck(door, cx, head.code) || item.is_scan;
+                if self.issued == self.queue.len() && self.may_ask(head.code) && !is_held {
                     let step = self.ask(cx, head.code, record, false);
                     self.push(Item { step, ..item });
                     self.issued += 1;
@@ -271,7 +276,7 @@ impl Session {
             // Below this feature level, some members do not understand SASL ids.
             Ok(Sort::Sasl) if cx.standing().level < LEVEL => Step::Hang,
             Ok(Sort::Sasl) => {
-                let (err, body) = self.on_sasl(door, cx.now, record);
+                let (err, body) = self.on_sasl(door, cx, record);
                 Step::Ready { err, body, last: err != code::OK }
             }
             Ok(Sort::Unknown) => ready(code::UNIMPLEMENTED, true),
@@ -319,7 +324,7 @@ impl Session {
     }
 
     /// If `reconfig` is disabled, it counts as a write, which the realm rejects.
-    fn class_of(&self, code: i32) -> Class {
+    pub(super) fn class_of(&self, code: i32) -> Class {
         if code == op::RECONFIG && self.reconfigures { Class::Members } else { class_of(code) }
     }
 
@@ -343,8 +348,10 @@ impl Session {
                 self.phase = Phase::Leaving;
             }
             let payload = |out: &mut Vec<u8>| {
-                out.extend_from_slice(self.ids.bytes());
-                out.extend_from_slice(record);
+                if code != op::CLOSE_SESSION {
+                    out.extend_from_slice(self.ids.bytes());
+                    out.extend_from_slice(record);
+                }
             };
             self.written = match is_scan {
                 true => cx.write_for_door::<Session>(&write, scans::SCAN, payload),
@@ -395,7 +402,7 @@ impl Session {
         }
         self.shown = door.saw(reply);
         let item = self.answered(door, cx.now);
-        let reply = door.heed(self, cx.now, item.code, reply);
+        let reply = self.note_denial(door, cx.now, item.code, reply);
         let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
         if err == code::SESSION_MOVED {
             return cx.hang_up("the session has moved to another connection");
@@ -421,6 +428,9 @@ impl Session {
         };
         if self.phase == Phase::Opening {
             return self.on_handshake_reply(door, cx, reply);
+        }
+        if self.precheck == Precheck::Pending {
+            return self.on_precheck(door, cx, reply);
         }
         let zxid = door.saw(reply);
         if let Phase::Word(word) = self.phase {
@@ -505,6 +515,10 @@ impl Session {
     /// Issues the next request. Returns false if none can be issued now.
     fn ask_next(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(code) = self.queue.get(self.issued).map(|next| next.code) else { return false };
+        if self.precheck.blocks_input() && self.issued + 1 == self.queue.len() {
+            self.begin_precheck(cx);
+            return false;
+        }
         let may = !is_table(code) && self.may_ask(code);
         let next = &mut self.queue[self.issued];
         match &mut next.step {
@@ -564,7 +578,7 @@ impl Session {
         self.queue.len() as u64
     }
 
-    fn count_reply(&self, door: &Zk, item: &Item, now: Nanos) {
+    pub(super) fn count_reply(&self, door: &Zk, item: &Item, now: Nanos) {
         let lane = door.lane();
         let us = now.since(item.since).0 / 1000;
         lane.sent.add(1);

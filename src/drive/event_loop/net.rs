@@ -57,6 +57,10 @@ impl Net for EventLoop {
         self.pause(conn, paused);
     }
 
+    fn mark_authenticated(&mut self, conn: ConnId) {
+        self.sockets.clients.mark_authenticated(conn);
+    }
+
     fn abort(&mut self, conn: ConnId) {
         if let Some(slot) = self.sockets.find(conn) {
             self.finish(slot);
@@ -180,6 +184,8 @@ impl EventLoop {
         let conn = self.sockets.name(slot);
         if at == Listener::PEERS {
             self.link_watch.watch(conn, self.sockets.at(slot).borrowed());
+        } else {
+            self.sockets.clients.insert(conn, from.ip());
         }
         self.start_receive(slot);
         station.on_net(now, NetEvent::Accepted { conn, at, from, by: None }, self);

@@ -2,21 +2,15 @@
 //!
 //! A slot is reused only when the kernel has completed all requests of its last connection. So the slot's number alone tells
 //! which connection a completion belongs to.
-//!
-//! Clients that fill the table must not keep others out, and on loopback or behind a proxy all clients have one address. So when
-//! the table is full, a new client replaces the oldest of those that came while it was nearly full. Earlier connections stay.
 
-use std::collections::VecDeque;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use quorate_base::ConnId;
 use quorate_base::ports::Ended;
 
+use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::setup::PEERS_MAX;
 use crate::socket::RawAddr;
-
-/// The maximum number of evicted connections that wait for their last completions. Each still has a descriptor.
-const EVICTED_MAX: usize = 64;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -84,8 +78,7 @@ pub struct Sockets {
     /// The present numbers of connections of each party, and their limits.
     counts: [usize; 3],
     max: [usize; 3],
-    /// The clients that took the last eighth of the places, the oldest first. Some may have ended.
-    late: VecDeque<ConnId>,
+    pub clients: ClientTable,
 }
 
 impl Sockets {
@@ -95,7 +88,7 @@ impl Sockets {
             free: Vec::new(),
             counts: [0; 3],
             max: [clients_max, PEERS_MAX, EVICTED_MAX],
-            late: VecDeque::new(),
+            clients: ClientTable::new(clients_max),
         }
     }
 
@@ -120,36 +113,19 @@ impl Sockets {
         let socket = &mut self.slots[slot as usize];
         assert!(socket.phase == Phase::Free && socket.pending == 0);
         (socket.phase, socket.party, socket.fd) = (phase, party, Some(fd));
-        if party == Party::Client {
-            self.note_if_late(slot);
-        }
         Some(slot)
-    }
-
-    fn note_if_late(&mut self, slot: u32) {
-        let (count, max) = (self.counts[Party::Client as usize], self.max[Party::Client as usize]);
-        let eighth = max / 8;
-        if count > max - eighth {
-            self.late.push_back(self.name(slot));
-        }
-        if self.late.len() > 2 * eighth {
-            self.late.retain(|conn| self.slots[conn.slot as usize].generation == conn.generation);
-            self.late.drain(..self.late.len().saturating_sub(eighth));
-        }
     }
 
     /// Frees a client's place if all are taken. Returns the slot of the connection that the caller must end.
     pub fn evict(&mut self) -> Option<u32> {
-        while self.is_full(Party::Client) && !self.is_full(Party::Evicted) {
-            let conn = self.late.pop_front()?;
-            if self.name(conn.slot) == conn {
-                self.at(conn.slot).party = Party::Evicted;
-                self.counts[Party::Client as usize] -= 1;
-                self.counts[Party::Evicted as usize] += 1;
-                return Some(conn.slot);
-            }
+        if !self.is_full(Party::Client) || self.is_full(Party::Evicted) {
+            return None;
         }
-        None
+        let slot = self.clients.evict()?.slot;
+        self.at(slot).party = Party::Evicted;
+        self.counts[Party::Client as usize] -= 1;
+        self.counts[Party::Evicted as usize] += 1;
+        Some(slot)
     }
 
     /// Closes the descriptor and frees the slot for the next generation.
@@ -157,6 +133,9 @@ impl Sockets {
         let socket = &mut self.slots[slot as usize];
         assert!(socket.pending == 0, "the kernel still works on slot {slot}");
         self.counts[socket.party as usize] -= 1;
+        if socket.party == Party::Client {
+            self.clients.remove(ConnId { slot, generation: socket.generation });
+        }
         *socket = Socket { generation: socket.generation.wrapping_add(1), ..Socket::default() };
         self.free.push(slot);
     }

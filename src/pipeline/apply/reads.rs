@@ -76,12 +76,9 @@ impl Apply {
         self.applied >= self.reads.opens_at
     }
 
-    /// Tells the doors whether authentication is on. It writes only a change, because they read it for every request.
+    /// Tells the doors which access control is in use.
     pub(super) fn publish_users(&self) {
-        let has_users = self.is_open() && self.machine.kv().has_users();
-        if has_users != self.standing.has_users() {
-            self.standing.pulse.has_users.set(has_users.into());
-        }
+        self.standing.pulse.publish_access_control(&self.machine);
     }
 
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.

@@ -218,6 +218,9 @@ impl Connections {
         let mut link = Link::default();
         let mut cx = Cx::new(self.now, conn, self.serving, &mut link, &mut self.pending);
         let Accepted { at, from, by } = accepted;
+        if by.is_some() {
+            cx.mark_authenticated();
+        }
         let session = match self.open < self.limits.connections {
             true => doors.open(&mut cx, *at, *from, by.as_deref()),
             false => None,
@@ -341,6 +344,7 @@ impl Connections {
 
     /// Sends all output that waits for each connection, in one send.
     pub(super) fn flush(&mut self, doors: &mut Doors, net: &mut impl Net) {
+        self.pending.authenticated.drain(..).for_each(|conn| net.mark_authenticated(conn));
         for (conn, why) in std::mem::take(&mut self.pending.late) {
             self.log_timeout(conn, why);
         }

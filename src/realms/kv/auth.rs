@@ -5,6 +5,7 @@
 //! invalidates the old tokens.
 
 mod limits;
+mod lookups;
 
 use std::collections::BTreeMap;
 
@@ -214,7 +215,7 @@ impl Act {
         archive!(self).into_vec()
     }
 
-    fn decode(payload: &[u8]) -> Option<Act> {
+    pub(super) fn decode(payload: &[u8]) -> Option<Act> {
         rkyv::from_bytes::<Act, Failure>(payload).ok()
     }
 
@@ -224,7 +225,7 @@ impl Act {
     }
 
     /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
-    fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         matches!(
             self,
             Act::Status | Act::Hash { .. } | Act::Login { .. } | Act::Resolve { .. } | Act::Who { .. }
@@ -358,7 +359,7 @@ impl Kv {
         has_changed
     }
 
-    fn may_act(&self, user: u32, act: &Act) -> Result<(), Status> {
+    pub(super) fn may_act(&self, user: u32, act: &Act) -> Result<(), Status> {
         if !self.auth.is_on() || act.is_open() {
             return Ok(());
         }
@@ -396,11 +397,6 @@ impl Kv {
                 auth.settings.enabled = false;
             }
             Act::Enable { .. } | Act::Disable => return Ok(()),
-            Act::Status => {
-                out.push(u8::from(auth.settings.enabled));
-                out.extend_from_slice(&auth.settings.revision.to_le_bytes());
-                return Ok(());
-            }
             Act::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
             Act::UserAdd { name, .. } if auth.users.contains_key(&name) => return Err(Status::UserExists),
             Act::UserAdd { name, hash } => auth.add_user(&name, &hash, Vec::new()),
@@ -487,39 +483,8 @@ impl Kv {
                 auth.roles.keys().for_each(|name| put(out, name));
                 return Ok(());
             }
-            Act::Hash { name } => {
-                if !auth.is_on() {
-                    return Err(Status::AuthOff);
-                }
-                out.extend_from_slice(&auth.users.get(&name).ok_or(Status::AuthFailed)?.hash);
-                return Ok(());
-            }
-            Act::Login { name, hash } => {
-                let user = auth.users.get(&name).filter(|user| user.hash == hash && auth.settings.enabled);
-                let id = user.ok_or(Status::AuthFailed)?.id;
-                out.extend_from_slice(&auth.token(id, now));
-                return Ok(());
-            }
-            Act::Who { name, hash } => {
-                let user = match (auth.users.get(&name), hash) {
-                    _ if !auth.is_on() => 0,
-                    (Some(user), Some(hash)) if user.hash != hash => return Err(Status::AuthFailed),
-                    (Some(user), _) => user.id,
-                    (None, _) => return Err(Status::Denied),
-                };
-                out.extend_from_slice(&user.to_le_bytes());
-                out.extend_from_slice(&auth.settings.revision.to_le_bytes());
-                return Ok(());
-            }
-            Act::Resolve { token } => {
-                if auth.is_on() {
-                    let (user, age) = auth.resolve(&token, now).ok_or(Status::BadToken)?;
-                    out.extend_from_slice(&user.to_le_bytes());
-                    out.extend_from_slice(&age.0.to_le_bytes());
-                } else {
-                    out.extend_from_slice(&[0; 4]);
-                }
-                return Ok(());
+            Act::Status | Act::Hash { .. } | Act::Login { .. } | Act::Who { .. } | Act::Resolve { .. } => {
+                return auth.look_up(act, now, out);
             }
         }
         auth.settings.revision += u64::from(!turns_on);

@@ -59,8 +59,7 @@ impl Kv {
         if !self.source.follows() || user == ITSELF || planted::is(Bug::ReadTheCopy) {
             return false;
         }
-        // The empty query only checks a permission.
-        let bounces = is_linear && !query.is_empty()
+        let bounces = is_linear
             || matches!(Query::open(query), Some(ArchivedQuery::Lease { lease, .. }) if *lease != 0);
         if bounces {
             self.bounce(QUERY, user, query, out);

@@ -160,7 +160,7 @@ impl Kv {
     }
 
     /// Any valid user may list alarms. All other operations require root.
-    fn may_maintain(&self, user: u32, asked: &Maintain) -> Result<(), Status> {
+    pub(super) fn may_maintain(&self, user: u32, asked: &Maintain) -> Result<(), Status> {
         if !self.auth.is_on() || user == ITSELF {
             return Ok(());
         }

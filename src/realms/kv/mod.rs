@@ -17,6 +17,7 @@ mod limits;
 mod maintenance;
 pub mod model;
 mod picture;
+mod precheck;
 mod read;
 mod rights;
 mod run;
@@ -94,6 +95,8 @@ pub struct Kv {
     ended: run::Run,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     heard_of: Nanos,
+    /// The time of the last command. Unlike `heard_of`, it is never ahead of the time of the next one.
+    applied_at: Nanos,
     /// The maximum detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
     /// value before it replies. Until the first such query, commands produce no events.
     watched: Cell<Detail>,
@@ -144,6 +147,7 @@ impl Kv {
             run: None,
             ended: run::Run::default(),
             heard_of: Nanos(0),
+            applied_at: Nanos(0),
             watched: Cell::new(Detail::Nothing),
             level: 1,
             auth: auth::Auth::default(),
@@ -263,6 +267,7 @@ impl Realm for Kv {
 
     fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
         self.heard_of = self.heard_of.max(at.ticks);
+        self.applied_at = at.ticks;
         self.level = at.level;
         self.ageing.pass(at.ticks, self.store.revision);
         let number = command.payload.try_into().map(u64::from_le_bytes);

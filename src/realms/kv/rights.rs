@@ -27,6 +27,10 @@ pub struct Rights {
 }
 
 impl Rights {
+    pub fn may_write_some_key(&self) -> bool {
+        self.is_root || !self.write.is_empty()
+    }
+
     pub fn new<'a>(is_root: bool, permissions: impl Iterator<Item = &'a Permission>) -> Rights {
         let mut rights = Rights { is_root, ..Rights::default() };
         for permission in permissions {
@@ -283,7 +287,7 @@ impl Kv {
             return Ok(());
         }
         let rights = self.auth.rights(user)?;
-        let query = query.strip_prefix(&[ops::PICTURE]).unwrap_or(query);
+        let query = ops::strip_picture(query).unwrap_or(query);
         let allowed = rights.is_root
             || match Query::open(query) {
                 None => false,

@@ -191,11 +191,11 @@ impl Kv {
     /// Returns true for a read of a single key.
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) -> bool {
         let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: false };
-        match Query::open(query.strip_prefix(&[ops::PICTURE]).unwrap_or(query)) {
+        match Query::open(ops::strip_picture(query).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
                 wanting.left = self.visits_of(range);
                 wanting.read(range, None);
-                return range.end.is_empty() && query[0] != ops::PICTURE;
+                return range.end.is_empty() && ops::strip_picture(query).is_none();
             }
             Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
                 wanting.lease(lease.to_native(), from, VISITS)

@@ -9,7 +9,7 @@ use super::jute::Reader;
 use super::ops::{Parts, kind, op};
 use super::read::own;
 use super::store::{PATH_MAX, table, with_key};
-use super::{Tree, paths};
+use super::{Tree, paths, precheck};
 
 /// The most znodes that are named for a listing, for a multi, or for the end of a session.
 const NODES_AHEAD: usize = 1000;
@@ -55,6 +55,19 @@ impl Tree {
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
         let Some((_, rest)) = query.get(8..).and_then(Ids::take) else { return };
         let (code, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
+        if matches!(code, Ok(own::PRECHECK))
+            && let Ok((_, code, record)) = precheck::open_record(record)
+        {
+            let change = |path: &[u8]| {
+                [path, paths::split(path).0].into_iter().for_each(|path| self.want_node(path, wants))
+            };
+            return match code {
+                op::MULTI => {
+                    Parts::new(record).take(NODES_AHEAD).filter_map(|part| part.ok()?.path()).for_each(change)
+                }
+                _ => first_path(record).into_iter().for_each(change),
+            };
+        }
         if matches!(code, Ok(op::MULTI_READ | own::KEEPER_MULTI_READ)) {
             return Parts::new(record)
                 .take(NODES_AHEAD)

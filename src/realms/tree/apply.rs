@@ -288,13 +288,24 @@ impl Tree {
         self.store.node(path).map(|node| node.head()).ok_or(code::NO_NODE)
     }
 
-    fn delete(&mut self, request: &Request<'_>, delete: &Versioned<'_>, events: &mut Vec<u8>) -> Outcome {
+    /// Runs the checks of a delete up to that of its permission. Returns the path and the parent.
+    #[inline]
+    pub(super) fn may_delete<'a>(
+        &self,
+        request: &Request<'_>,
+        delete: &Versioned<'a>,
+    ) -> Result<(&'a [u8], Head), i32> {
         let path = delete.path.ok_or(code::MARSHALLING_ERROR)?;
         if !path.contains(&b'/') || path.contains(&0) || paths::is_special(path) {
             return Err(code::BAD_ARGUMENTS);
         }
         let parent = self.head(paths::split(path).0)?;
         self.allow(parent.acl, perm::DELETE, request.ids)?;
+        Ok((path, parent))
+    }
+
+    fn delete(&mut self, request: &Request<'_>, delete: &Versioned<'_>, events: &mut Vec<u8>) -> Outcome {
+        let (path, parent) = self.may_delete(request, delete)?;
         let node = self.head(path)?;
         expect_version(node.version, delete.version)?;
         if node.children > 0 {

@@ -16,7 +16,7 @@ const TTL_MAX: i64 = (1 << 40) - 1;
 
 /// The decoded flags of a create.
 #[derive(Clone, Copy)]
-struct Mode {
+pub(super) struct Mode {
     ephemeral: bool,
     sequential: bool,
     container: bool,
@@ -45,7 +45,13 @@ impl Mode {
 }
 
 impl Tree {
-    pub fn create(&mut self, request: &Request<'_>, create: &Create<'_>, events: &mut Vec<u8>) -> Outcome {
+    /// Checks the arguments of a create. Returns its mode, its path and the parent's path.
+    #[inline]
+    pub(super) fn validate_create<'a>(
+        &self,
+        request: &Request<'_>,
+        create: &Create<'a>,
+    ) -> Result<(Mode, &'a [u8], &'a [u8]), i32> {
         let mode = Mode::of(create)?;
         if mode.ttl && !self.settings.ttl_nodes {
             return Err(code::UNIMPLEMENTED);
@@ -65,11 +71,14 @@ impl Tree {
         if asked.contains(&0) {
             return Err(code::BAD_ARGUMENTS);
         }
-        let may_exist = create.op == op::CREATE_IF_NOT_EXISTS;
-        if may_exist && mode.sequential {
+        if create.op == op::CREATE_IF_NOT_EXISTS && mode.sequential {
             return Err(code::BAD_ARGUMENTS);
         }
-        let parent_path = &asked[..slash];
+        Ok((mode, asked, &asked[..slash]))
+    }
+
+    pub fn create(&mut self, request: &Request<'_>, create: &Create<'_>, events: &mut Vec<u8>) -> Outcome {
+        let (mode, asked, parent_path) = self.validate_create(request, create)?;
         acl::fix_up(create.acl, request.ids, request.level, &mut self.scratch.list)?;
         let mut parent = self.head(parent_path)?;
         self.allow(parent.acl, perm::CREATE, request.ids)?;
@@ -86,7 +95,7 @@ impl Tree {
             return Err(code::BAD_ARGUMENTS);
         }
         if self.store.node(&self.scratch.path).is_some() {
-            return if may_exist {
+            return if create.op == op::CREATE_IF_NOT_EXISTS {
                 Ok(Done::Created { stat: Stat::default() })
             } else {
                 Err(code::NODE_EXISTS)

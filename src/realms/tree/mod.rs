@@ -23,6 +23,7 @@ mod node;
 pub mod ops;
 pub mod paths;
 mod picture;
+pub mod precheck;
 mod quota;
 pub mod read;
 mod run;

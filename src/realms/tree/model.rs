@@ -3,6 +3,7 @@
 
 mod keeper;
 mod limits;
+mod unlogged;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

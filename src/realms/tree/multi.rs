@@ -101,31 +101,37 @@ impl Tree {
         if !self.store.end(multi.failed.is_some()) {
             return false;
         }
-        if let Some((culprit, err, _)) = multi.failed {
-            if !planted::is(Bug::TellFailedMulti) {
-                effects.changes.truncate(multi.events);
-            }
-            effects.reply.truncate(multi.results);
-            if err == code::MARSHALLING_ERROR {
-                // ZooKeeper fails the whole request in this case, without results for the parts.
-                effects.reply.truncate(multi.results - 4);
-                effects.reply.put_i32(err);
-                return true;
-            }
-            for at in 0..multi.count + parts.count() as i32 {
-                let err = match at {
-                    _ if at < culprit => code::OK,
-                    _ if at == culprit => err,
-                    _ => code::RUNTIME_INCONSISTENCY,
-                };
-                failure(err, &mut effects.reply);
-            }
+        let Some((culprit, err, path)) = &multi.failed else {
+            end(&mut effects.reply);
+            return true;
+        };
+        if !planted::is(Bug::TellFailedMulti) {
+            effects.changes.truncate(multi.events);
         }
-        end(&mut effects.reply);
-        if let Some((_, code::NO_AUTH, path)) = &multi.failed {
-            acl::note(path, &mut effects.reply);
-        }
+        effects.reply.truncate(multi.results - 4);
+        write_failed(multi.count + parts.count() as i32, *culprit, *err, path, &mut effects.reply);
         true
+    }
+}
+
+/// Writes the error code and the results of a multi with `count` parts, of which the one at index `culprit` has failed.
+pub(super) fn write_failed(count: i32, culprit: i32, err: i32, path: &[u8], out: &mut Vec<u8>) {
+    if err == code::MARSHALLING_ERROR {
+        // ZooKeeper fails the whole request in this case, without results for the parts.
+        return out.put_i32(err);
+    }
+    out.put_i32(code::OK);
+    for at in 0..count {
+        let err = match at {
+            _ if at < culprit => code::OK,
+            _ if at == culprit => err,
+            _ => code::RUNTIME_INCONSISTENCY,
+        };
+        failure(err, out);
+    }
+    end(out);
+    if err == code::NO_AUTH {
+        acl::note(path, out);
     }
 }
 

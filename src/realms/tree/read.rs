@@ -38,6 +38,8 @@ pub mod own {
     pub const KEEPER_MULTI_READ: i32 = 1004;
     /// The secret for session passwords, or nothing.
     pub const SECRET: i32 = 1005;
+    /// Checks a write before it is logged. See `precheck`.
+    pub const PRECHECK: i32 = 1006;
 }
 
 /// The fixed cost of a query, in visits.
@@ -197,6 +199,19 @@ impl Tree {
             own::FACTS => {
                 for fact in self.facts() {
                     out.extend_from_slice(&fact.to_be_bytes());
+                }
+            }
+            own::PRECHECK => {
+                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
+                if !self.precheck(
+                    u64::from_be_bytes(*session),
+                    ids,
+                    reader.rest(),
+                    place,
+                    &mut mark.visits,
+                    out,
+                )? {
+                    return Ok(Flow::Again);
                 }
             }
             own::SECRET => out.extend_from_slice(self.secret()),

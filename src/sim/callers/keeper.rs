@@ -27,7 +27,7 @@ const KNOWN_MAX: usize = 300;
 enum Asked {
     Write {
         kind: u8,
-        record: u128,
+        record: Vec<u8>,
         floor: u64,
     },
     Read {
@@ -108,7 +108,7 @@ impl Keeper {
         match self.draw(common) {
             Chore::Write(_, record) if record.len() + 400 > common.taste.largest => {}
             Chore::Write(code, record) => {
-                let asked = Asked::Write { kind: code as u8, record: hash128(&record), floor };
+                let asked = Asked::Write { kind: code as u8, record: record.clone(), floor };
                 self.ask(now, out, code, &record, asked);
             }
             Chore::Read(code, record, watch) => {
@@ -130,7 +130,7 @@ impl Keeper {
                 self.ask(now, out, op::SYNC, &record, asked);
             }
             Chore::Goodbye => {
-                let asked = Asked::Write { kind: kind::CLOSE_SESSION, record: hash128(&[]), floor };
+                let asked = Asked::Write { kind: kind::CLOSE_SESSION, record: Vec::new(), floor };
                 self.ask(now, out, op::CLOSE_SESSION, &[], asked);
             }
         }
@@ -201,9 +201,22 @@ impl Keeper {
         match ask {
             Asked::Write { kind, record, floor } => {
                 let found = tree.outcomes.get(&zxid).filter(|outcome| {
-                    let same = outcome.record.is_none_or(|own| own == record);
+                    let same = outcome.record.is_none_or(|own| own == hash128(&record));
                     same && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
+                // A precheck answers a write that changes nothing, like a linearizable read.
+                if found.is_none_or(|outcome| outcome.reply != reply || zxid == floor)
+                    && zxid >= floor
+                    && kind != kind::CLOSE_SESSION
+                {
+                    let payload = [self.ids.bytes(), &record].concat();
+                    if tree
+                        .reply_without_change(kind, &payload, zxid)
+                        .is_some_and(|expected| expected == reply)
+                    {
+                        return Ok(());
+                    }
+                }
                 let outcome = found.ok_or_else(|| {
                     format!("5: a write of kind {kind} is answered at zxid {zxid}, and the log does not have it there")
                 })?;

@@ -168,6 +168,12 @@ impl Session {
                 return self.refuse(cx, &Refused::new(400, "the request has too many JSON values; split it"));
             }
         }
+        if self.has_sent_token
+            && !cx.is_authenticated()
+            && state.is_some_and(|state| rights::has_own_token(&request, &lane.config, state))
+        {
+            cx.mark_authenticated();
+        }
         let admitted = match state {
             Some(state) => rights::admit(&request, &lane.config, cx.standing(), state),
             None => Ok(Context::new(&lane.config, cx.standing())),

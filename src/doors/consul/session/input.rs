@@ -87,6 +87,7 @@ impl Session {
     }
 
     fn route(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
+        self.has_sent_token = !request.token.is_empty();
         // An agent has a default token of its own.
         if self.guard != Guard::Off && request.token.is_empty() && request.via == Via::Direct {
             request.token = lane.config.secrets.default.get();

@@ -37,6 +37,8 @@ const SHARE_CHECK: Nanos = Nanos(250_000_000);
 pub struct Session {
     pub(crate) from: IpAddr,
     guard: Guard,
+    /// The current request has a token of its own, and not the default one.
+    has_sent_token: bool,
     requests: Requests,
     pending: Pending,
     /// The connection closes after the current response.
@@ -86,7 +88,7 @@ impl Session {
     pub fn new(from: IpAddr, guard: Guard) -> Session {
         let (requests, pending) = (Requests::default(), Pending::Nothing);
         let (closes, streams, since, upload) = (false, false, Nanos(0), None);
-        Session { from, guard, requests, pending, closes, streams, since, upload }
+        Session { from, guard, has_sent_token: false, requests, pending, closes, streams, since, upload }
     }
 
     /// Whether a blocking query is waiting on this connection.

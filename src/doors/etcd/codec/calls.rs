@@ -83,14 +83,9 @@ impl Method {
         matches!(self, Method::UserAdd | Method::UserChangePassword)
     }
 
-    /// Whether the method is unary, writes to the log, and needs a user when authentication is on.
-    pub fn logs_as_user(self) -> bool {
-        use Method::*;
-        match self {
-            Put | Txn | DeleteRange | Compact | Grant | Revoke | TimeToLive => true,
-            Lock | Unlock | Campaign | Proclaim | Resign => true,
-            _ => METHODS[self as usize].1 == "etcdserverpb.Auth" && !self.is_open(),
-        }
+    /// Whether the method belongs to the Auth service.
+    pub fn is_of_auth(self) -> bool {
+        METHODS[self as usize].1 == "etcdserverpb.Auth"
     }
 
     /// Whether the method changes the membership or the leader.

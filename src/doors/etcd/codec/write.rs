@@ -116,7 +116,7 @@ const COMPARE: u64 = 1;
 const THEN: u64 = 2;
 const OTHERWISE: u64 = 3;
 /// The oneof field numbers of `RequestOp` and `ResponseOp`.
-mod arm {
+pub(crate) mod arm {
     pub const RANGE: u64 = 1;
     pub const PUT: u64 = 2;
     pub const DELETE: u64 = 3;

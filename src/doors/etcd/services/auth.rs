@@ -17,12 +17,12 @@ use crate::state::session::Session;
 /// The cost of verifying a signature, as the number of bytes that take equally long to write.
 const SIGNATURE: usize = 64 << 10;
 
-/// No simple token is this long, so the log needs only this much of a token to reject it.
+/// No simple token is this long, so the realm needs only this much of a token to reject it.
 const TOKEN_MAX: usize = 128;
-/// The maximum size of a login request. Its name enters the log before the caller is known.
+/// The maximum size of a login request.
 const LOGIN_MAX: usize = 4 << 10;
 
-fn resolve(token: &[u8]) -> Act {
+pub(super) fn resolve(token: &[u8]) -> Act {
     Act::Resolve { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
 }
 
@@ -87,6 +87,15 @@ fn act(door: &Etcd, method: Method, message: &[u8]) -> Option<Act> {
     })
 }
 
+/// The operation whose permission a request needs.
+pub(super) fn act_to_check(door: &Etcd, method: Method, message: &[u8]) -> Result<Act, Refusal> {
+    if method == Method::Authenticate && message.len() > LOGIN_MAX {
+        return Err(TOO_LARGE);
+    }
+    // Only root may set a password, whoever it is for.
+    Ok(act(door, method, message).unwrap_or(Act::UserPassword { name: Vec::new(), hash: Vec::new() }))
+}
+
 impl Session {
     /// Returns the user of a call. If the user is not cached, also returns the lookup to run first.
     pub(crate) fn identify(
@@ -129,9 +138,6 @@ impl Session {
         method: Method,
         message: &[u8],
     ) -> Result<(), Refusal> {
-        if method == Method::Authenticate && message.len() > LOGIN_MAX {
-            return Err(TOO_LARGE);
-        }
         self.keep(stream, message);
         let Some(act) = act(door, method, message) else {
             let [name, password] = texts(message);
@@ -191,6 +197,9 @@ impl Session {
         let (method, user) = (call.method, call.user);
         let [name, _] = texts(&call.message);
         let Some(hash) = hash else { return self.refuse(cx, stream, &Status::AuthFailed.into()) };
+        if method == Method::Authenticate {
+            cx.mark_authenticated();
+        }
         let act = match method {
             Method::UserAdd => Act::UserAdd { name, hash },
             Method::UserChangePassword => Act::UserPassword { name, hash },

@@ -99,8 +99,7 @@ impl Session {
                     self.send_renewal(cx, stream, lease, 0, Some(1));
                     return Ok(());
                 }
-                door.renewals.push(cx.conn, stream, lease, cx.user);
-                self.conn().server.call(stream).into_iter().for_each(|call| call.renewing += 1);
+                self.renew(door, cx, stream, lease);
                 return Ok(());
             }
             Method::TimeToLive => {
@@ -229,14 +228,6 @@ impl Session {
         let method = call.method;
         cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
-            Phase::Checking => match Reply::take(&mut &bytes[..]).ok_or(malformed())?.status {
-                denied @ (Status::UserEmpty | Status::BadToken | Status::Denied) => Err(denied.into()),
-                _ => {
-                    let message = std::mem::take(&mut call.message);
-                    cx.user = call.user;
-                    self.execute(door, cx, stream, method, &message)
-                }
-            },
             Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Recipe(recipe) => {
                 match ok_reply(bytes) {
@@ -449,7 +440,7 @@ fn lease_query(request: &[u8], from: Vec<u8>) -> Vec<u8> {
 }
 
 /// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
-fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
     let is_checked = matches!(
         method,
         Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream
@@ -459,6 +450,6 @@ fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
     result.map_err(|why| grpc::no_message(method.is_stream(), why))
 }
 
-fn fits(message: &[u8]) -> Result<(), Refusal> {
+pub(super) fn fits(message: &[u8]) -> Result<(), Refusal> {
     if message.len() > REQUEST_MAX { Err(TOO_LARGE) } else { Ok(()) }
 }

@@ -5,6 +5,7 @@ pub mod dispatch;
 pub mod long;
 pub mod maintain;
 pub mod members;
+pub mod precheck;
 pub mod recipes;
 pub mod renewals;
 pub mod status;

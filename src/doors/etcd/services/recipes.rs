@@ -14,7 +14,7 @@ use crate::codec::grpc::{Refusal, code, refusal};
 use crate::codec::range::{check_key, check_parsed};
 use crate::codec::records::{Header, put_record};
 use crate::codec::write;
-use crate::realm::{ENTERED, IGNORED, kv_write, propose};
+use crate::realm::{ENTERED, IGNORED, kv_write, malformed, propose};
 use crate::state::call::Phase;
 use crate::state::lane::Etcd;
 use crate::state::recipe::{Entry, Recipe, Stage, guarded, prefix_range, read_contenders};
@@ -51,6 +51,43 @@ fn leader(message: &[u8]) -> Result<Leader, Refusal> {
     Ok(leader)
 }
 
+fn parse(method: Method, message: &[u8]) -> Recipe {
+    let mut recipe = Recipe::default();
+    for (number, value) in fields(message) {
+        match number {
+            1 => recipe.name = value.bytes().to_vec(),
+            2 => recipe.lease = value.number(),
+            3 if method == Method::Campaign => recipe.value = value.bytes().to_vec(),
+            _ => {}
+        }
+    }
+    recipe
+}
+
+/// The first write of a call other than `Leader` and `Observe`.
+pub(super) fn first_write(method: Method, message: &[u8]) -> Result<Op, Refusal> {
+    let mut recipe = parse(method, message);
+    Ok(match method {
+        Method::Unlock => {
+            check_key(&recipe.name)?;
+            Op::Delete(Delete { key: recipe.name, ..Delete::default() })
+        }
+        Method::Resign => {
+            let Leader { key, created, .. } = leader(message)?;
+            let delete = Step::Delete(Delete { key: key.clone(), ..Delete::default() });
+            guarded(&key, created, vec![delete], Vec::new())
+        }
+        Method::Proclaim => {
+            let Leader { key, created, lease, .. } = leader(message)?;
+            let value = fields(message).find(|(number, _)| *number == 2).map_or(&[][..], |(_, v)| v.bytes());
+            let put = Step::Put(Put { key: key.clone(), value: value.to_vec(), lease, flags: 0 });
+            guarded(&key, created, vec![put], Vec::new())
+        }
+        _ if recipe.lease == 0 => Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S }),
+        _ => recipe.enter()?,
+    })
+}
+
 impl Session {
     pub(crate) fn execute_recipe(
         &mut self,
@@ -60,44 +97,21 @@ impl Session {
         method: Method,
         message: &[u8],
     ) -> Result<Phase, Refusal> {
-        let mut recipe = Recipe::default();
-        for (number, value) in fields(message) {
-            match number {
-                1 => recipe.name = value.bytes().to_vec(),
-                2 => recipe.lease = value.number(),
-                3 if method == Method::Campaign => recipe.value = value.bytes().to_vec(),
-                _ => {}
-            }
-        }
+        let mut recipe = parse(method, message);
         match method {
-            Method::Unlock => {
-                let key = recipe.name;
-                check_key(&key)?;
-                propose(cx, u64::from(stream), Op::Delete(Delete { key, ..Delete::default() }))?;
-                return Ok(Phase::Pending);
-            }
-            Method::Resign => {
-                let Leader { key, created, .. } = leader(message)?;
-                let delete = Step::Delete(Delete { key: key.clone(), ..Delete::default() });
-                propose(cx, u64::from(stream), guarded(&key, created, vec![delete], Vec::new()))?;
-                return Ok(Phase::Pending);
-            }
-            Method::Proclaim => {
-                let Leader { key, created, lease, .. } = leader(message)?;
-                let value =
-                    fields(message).find(|(number, _)| *number == 2).map_or(&[][..], |(_, v)| v.bytes());
-                let put = Step::Put(Put { key: key.clone(), value: value.to_vec(), lease, flags: 0 });
-                propose(cx, u64::from(stream), guarded(&key, created, vec![put], Vec::new()))?;
+            Method::Unlock | Method::Resign | Method::Proclaim => {
+                propose(cx, u64::from(stream), first_write(method, message)?)?;
                 return Ok(Phase::Pending);
             }
             Method::Leader | Method::Observe => {
                 recipe.stage = Stage::Reading;
                 read_contenders(cx, stream, &recipe, Level::Linearizable, None);
             }
-            _ if recipe.lease == 0 => {
-                propose(cx, u64::from(stream), Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S }))?;
+            _ if recipe.lease == 0 => propose(cx, u64::from(stream), first_write(method, message)?)?,
+            _ => {
+                let op = recipe.enter()?;
+                door.enter(cx, stream, &recipe.key, op)?;
             }
-            _ => recipe.enter(door, cx, stream)?,
         }
         Ok(Phase::Recipe(Box::new(recipe)))
     }
@@ -112,10 +126,13 @@ impl Session {
         reply: &Reply<'_>,
     ) -> Result<(), Refusal> {
         if recipe.stage == Stage::Granting {
-            recipe.lease = reply.body.first_chunk::<8>().map_or(0, |lease| u64::from_le_bytes(*lease));
-            recipe.enter(door, cx, stream)?;
-            self.store_recipe(stream, recipe);
-            return Ok(());
+            // The lease determines the key, so the call starts again as if the client had named that lease.
+            let Some(method) = self.conn().server.call(stream).map(|call| call.method) else { return Ok(()) };
+            let mut message = Vec::new();
+            put_bytes(&mut message, 1, &recipe.name);
+            put_number(&mut message, 2, u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed())?));
+            put_bytes(&mut message, 3, &recipe.value);
+            return self.check_and_execute(door, cx, stream, method, &message);
         }
         let mut inner = reply.body;
         let found = Reply::take(&mut inner).filter(|step| step.status == Status::Ok);
@@ -239,13 +256,13 @@ impl Session {
 }
 
 impl Recipe {
-    /// Creates the caller's key, unless the key for this lease already exists.
-    fn enter(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) -> Result<(), Refusal> {
+    /// Returns the write that creates the caller's key, unless the key for this lease already exists.
+    fn enter(&mut self) -> Result<Op, Refusal> {
         self.key = [&self.name[..], format!("/{:x}", self.lease).as_bytes()].concat();
         self.stage = Stage::Entering;
         check_key(&self.key)?;
         let get = Step::Range(ops::Range { key: self.key.clone(), ..ops::Range::default() });
-        door.enter(cx, stream, &self.key, guarded(&self.key, 0, vec![self.put()], vec![get]))
+        Ok(guarded(&self.key, 0, vec![self.put()], vec![get]))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The state of one call.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
@@ -31,6 +32,8 @@ pub(crate) struct Call {
     pub ended: bool,
     /// The number of pending renewals.
     pub renewing: u32,
+    /// The leases of those that wait for a precheck. That of the first is pending.
+    pub unchecked: VecDeque<u64>,
     /// The next watch id to assign on a watch stream.
     pub next_id: i64,
     /// An incomplete message. Later holds the request, if building the response needs it.
@@ -49,7 +52,9 @@ pub(crate) enum Phase {
     /// Like `Parked`, for a request that is not decompressed yet.
     Compressed,
     /// The request is complete and waits for the check of its permission.
-    Checking,
+    Checking {
+        is_compressed: bool,
+    },
     /// The call awaits one reply from the realm.
     Pending,
     /// The call awaits the read of a single key.

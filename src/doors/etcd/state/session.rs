@@ -42,6 +42,8 @@ pub(crate) struct Connection {
     pub parked: VecDeque<u32>,
     /// A request that cannot be parked has run without a permit. Further input waits for one.
     pub is_overdrawn: bool,
+    /// The user whose writes need no precheck, and the revision of users and roles for which that holds.
+    pub writer: Option<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
     pub long: VecDeque<u32>,
@@ -99,6 +101,7 @@ impl Connection {
             web: BTreeMap::new(),
             last: 0,
             is_overdrawn: false,
+            writer: None,
             server: Server::default(),
             parked: VecDeque::new(),
             watches: WatchTable::default(),

@@ -42,6 +42,7 @@ fn of_call(call: &Call) -> Memory {
     let copies = 1 + usize::from(call.job.is_some());
     let input = copies * call.message.capacity()
         + call.token.as_ref().map_or(0, Vec::capacity)
+        + call.unchecked.capacity() * size_of::<u64>()
         + call.renewing as usize * 2 * size_of::<Renewal>();
     match &call.phase {
         Phase::Long(scan) => Memory { input, output: scan.memory() },

@@ -51,11 +51,17 @@ impl IdleTokens {
         USER_CACHE_TTL.min(Nanos(self.ttl.0 / 4))
     }
 
+    /// Whether a token that was issued at least `age` ago has certainly ended.
+    pub fn has_ended(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
+        let ends = self.ends.lock().expect("the lock is not poisoned");
+        age >= self.ttl && ends.get(token).is_none_or(|end| now >= *end)
+    }
+
     /// Notes a use of a token that was issued `age` ago. Returns false if it has ended.
     pub fn renew(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
-        let mut ends = self.ends.lock().expect("the lock is not poisoned");
-        let is_valid = age < self.ttl || ends.get(token).is_some_and(|end| now < *end);
+        let is_valid = !self.has_ended(token, age, now);
         if is_valid {
+            let mut ends = self.ends.lock().expect("the lock is not poisoned");
             if ends.len() >= CACHED_MAX {
                 // The owners of forgotten tokens log in again.
                 let mut times: Vec<Nanos> = ends.values().copied().collect();

@@ -4,6 +4,7 @@ mod bad;
 mod crowd;
 mod limits;
 mod locks;
+mod precheck;
 mod status;
 mod talks;
 mod users;

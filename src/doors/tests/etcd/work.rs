@@ -19,7 +19,7 @@ use crate::world::World;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 
-fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+pub(super) fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
     let mut message = Vec::new();
     put_bytes(&mut message, 1, first);
     put_bytes(&mut message, 2, second);
@@ -27,9 +27,9 @@ fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
 }
 
 /// Tells the doors that authentication is on, as the apply stage does.
-fn publish_users(world: &mut World) {
+pub(super) fn publish_users(world: &mut World) {
     let standing = Standing { level: LEVEL, ..Standing::default() };
-    standing.pulse.has_users.set(1);
+    standing.pulse.auth_revision.set(1);
     world.say(EdgeOut::Standing(standing.into()));
     world.settle();
     world.logged.clear();
@@ -128,9 +128,18 @@ fn a_large_request_without_a_user_is_not_decompressed() {
     turn_on(&mut world);
     publish_users(&mut world);
     let mut client = Client::new(&mut world, 0);
-    let (out, checked) = (compressed_puts(&mut client, 1), world.checked);
+    let (out, work) = (compressed_puts(&mut client, 1), world.edge.work());
     assert_eq!(codes(client.tell(&mut world, &out)), [3]);
-    assert!(world.logged.is_empty() && world.checked == checked);
+    assert!(world.logged.is_empty() && world.edge.work() - work < 100_000);
+}
+
+#[test]
+fn a_node_that_lags_accepts_a_large_request_without_a_user() {
+    let mut world = world();
+    publish_users(&mut world);
+    let mut client = Client::new(&mut world, 0);
+    let out = compressed_puts(&mut client, 1);
+    assert_eq!(codes(client.tell(&mut world, &out)), [0]);
 }
 
 #[test]

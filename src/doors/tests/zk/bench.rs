@@ -171,6 +171,7 @@ impl Bench {
         for (sequence, command) in (first..).zip(Command::all(&commands)) {
             let mut effects = Effects::of(true);
             while self.tree.apply(&self.at, &command, &mut effects) == Flow::Again {}
+            self.pending.standing.pulse.has_acls.set(self.tree.has_acls().into());
             outcomes.push((sequence, effects));
             self.behind.reach(sequence);
             if let Some(reads) = self.behind.take_ready() {

@@ -9,5 +9,6 @@ mod logins;
 mod long;
 mod members;
 mod passwords;
+mod precheck;
 mod rights;
 mod talks;

@@ -49,7 +49,7 @@ enum Trial {
     Harmless(Vec<u8>),
 }
 
-fn auth_record(scheme: &[u8], shown: &[u8]) -> Vec<u8> {
+pub(super) fn auth_record(scheme: &[u8], shown: &[u8]) -> Vec<u8> {
     let mut out = vec![0; 4];
     out.put_bytes(scheme);
     out.put_bytes(shown);
@@ -69,7 +69,7 @@ fn list() -> Vec<u8> {
     out
 }
 
-fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
+pub(super) fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_bytes(path.as_bytes());
     out.put_bytes(SECRET);

@@ -32,7 +32,9 @@ fn random_command(world: &mut World, rng: &mut Rng) {
     let acl = rng.pick(&lists).clone();
     let part = |rng: &mut Rng| -> (i32, Vec<u8>) {
         let path = *rng.pick(&names);
-        match rng.below(5) {
+        match rng.below(8) {
+            5 => (op::TRY_REMOVE, versioned(path, -1)),
+            6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned(path, 2)),
             0 | 1 => (op::CREATE2, create_record(path, b"12", &acl, rng.below(5) as i32)),
             2 => (op::DELETE, versioned(path, -1)),
             3 => (op::CHECK, versioned(path, rng.below(3) as i32)),

@@ -8,8 +8,9 @@ use super::super::acl::{self, OwnIds, Scheme};
 use super::super::changes::{self, Change as Event};
 use super::super::jute::{Reader, Stat, Write, strings};
 use super::super::ops::{code, kind, op};
-use super::super::read::Query;
-use crate::{Effects, Flow, Realm, Stamp};
+use super::super::precheck;
+use super::super::read::{Query, own};
+use crate::{Effects, Flow, Mark, Realm, Stamp};
 
 pub struct World {
     pub tree: Tree,
@@ -85,7 +86,19 @@ impl World {
 
     pub fn client(&mut self, code: i32, record: &[u8]) -> Reply {
         let payload = [self.ids.bytes(), record].concat();
-        self.command(code as u8, &payload)
+        // Every write of every test also checks that its precheck agrees with apply.
+        let (_, predicted) = self.query(own::PRECHECK, &precheck::record(self.at.level, code, record));
+        let (err, body) = self.command(code as u8, &payload);
+        if predicted.is_empty() {
+            assert!(
+                err != code::NO_AUTH || code == op::REMOVE_RECURSIVE,
+                "a denied write passes its precheck"
+            );
+        } else if ![code::SESSION_EXPIRED, code::SESSION_MOVED, code::MARSHALLING_ERROR].contains(&err) {
+            let predicted = if err == code::NO_AUTH { acl::noted(&predicted).0 } else { &predicted };
+            assert_eq!(predicted[8..], [&err.to_be_bytes(), &body[..]].concat());
+        }
+        (err, body)
     }
 
     pub fn create(&mut self, path: &str, flags: i32) -> Result<String, i32> {
@@ -112,7 +125,12 @@ impl World {
     pub fn query(&self, code: i32, record: &[u8]) -> Reply {
         let (mut query, mut out) = (Vec::new(), Vec::new());
         Query { session: self.session, ids: self.ids.bytes(), code, record }.write(&mut query);
-        self.tree.read(&query, &mut out);
+        // A precheck gets the shortest turns, so that it has to resume.
+        let visits = if code == own::PRECHECK { 1 } else { usize::MAX };
+        let mut mark = Mark { visits, at: None };
+        while self.tree.read_on(&query, &mut mark, &mut out) == Flow::Again {
+            mark.visits = visits;
+        }
         (i32::from_be_bytes(out[8..12].try_into().unwrap()), out[12..].to_vec())
     }
 

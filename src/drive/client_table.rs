@@ -1,0 +1,142 @@
+//! Decides which client connection a new one replaces when the table is full. Both runtimes use it.
+//!
+//! The connections in the first seven eighths of the table are never evicted, so a flood cannot disconnect earlier clients. The last
+//! eighth is shared: the source that holds most of it loses its oldest connection. Connections without credentials go first,
+//! because on loopback or behind a proxy all clients have one source.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use quorate_base::ConnId;
+
+/// The maximum number of evicted connections that wait for their last completions. Each still has a descriptor.
+pub const EVICTED_MAX: usize = 64;
+
+/// One host can choose among all loopback addresses, and among those of an IPv6 /64. Each of these sets is one source.
+fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+/// Connections that may be evicted.
+#[derive(Default)]
+struct Pool {
+    /// The source and the arrival number of each.
+    all: BTreeMap<ConnId, (IpAddr, u64)>,
+    by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
+    /// For each source: its number of connections, and the oldest of them. The last entry is the next to be evicted.
+    ranking: BTreeSet<(usize, Reverse<u64>, ConnId)>,
+}
+
+impl Pool {
+    fn insert(&mut self, conn: ConnId, (source, arrival): (IpAddr, u64)) {
+        self.all.insert(conn, (source, arrival));
+        self.update(source, |held| _ = held.insert(arrival, conn));
+    }
+
+    fn remove(&mut self, conn: ConnId) -> Option<(IpAddr, u64)> {
+        let (source, arrival) = self.all.remove(&conn)?;
+        self.update(source, |held| _ = held.remove(&arrival));
+        Some((source, arrival))
+    }
+
+    fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, ConnId>)) {
+        let rank = |held: &BTreeMap<u64, ConnId>| {
+            held.first_key_value().map(|(arrival, conn)| (held.len(), Reverse(*arrival), *conn))
+        };
+        let held = self.by_source.entry(source).or_default();
+        if let Some(old) = rank(held) {
+            self.ranking.remove(&old);
+        }
+        change(held);
+        self.ranking.extend(rank(held));
+        if held.is_empty() {
+            self.by_source.remove(&source);
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct ClientTable {
+    /// The number of free places whose connections are never evicted.
+    free_protected: usize,
+    anonymous: Pool,
+    authenticated: Pool,
+    arrivals: u64,
+}
+
+impl ClientTable {
+    pub fn new(max: usize) -> ClientTable {
+        ClientTable { free_protected: max - max / 8, ..ClientTable::default() }
+    }
+
+    pub fn insert(&mut self, conn: ConnId, from: IpAddr) {
+        self.arrivals += 1;
+        match self.free_protected {
+            0 => self.anonymous.insert(conn, (source_of(from), self.arrivals)),
+            _ => self.free_protected -= 1,
+        }
+    }
+
+    /// Removes a connection that has ended and was not evicted.
+    pub fn remove(&mut self, conn: ConnId) {
+        if self.anonymous.remove(conn).or_else(|| self.authenticated.remove(conn)).is_none() {
+            self.free_protected += 1;
+        }
+    }
+
+    pub fn mark_authenticated(&mut self, conn: ConnId) {
+        if let Some(entry) = self.anonymous.remove(conn) {
+            self.authenticated.insert(conn, entry);
+        }
+    }
+
+    /// Removes and returns the connection that makes room for a new one.
+    pub fn evict(&mut self) -> Option<ConnId> {
+        // Anonymous connections keep a quarter of the shared places, because new clients need time to log in.
+        let pool = match self.authenticated.all.len() > 3 * self.anonymous.all.len() {
+            true => &mut self.authenticated,
+            false => &mut self.anonymous,
+        };
+        let &(.., conn) = pool.ranking.last()?;
+        pool.remove(conn).map(|_| conn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Opens 1,000 connections to a table for 64. Returns whether the first 56 and the hundredth stay open.
+    fn survives(from: impl Fn(u32) -> String, logs_in: impl Fn(u32) -> bool) -> bool {
+        let mut table = ClientTable::new(64);
+        (0..1000).all(|slot| {
+            let (conn, evicted) =
+                (ConnId { slot, generation: 0 }, (slot >= 64).then(|| table.evict().unwrap()));
+            table.insert(conn, if slot == 100 { "10.0.0.1".parse() } else { from(slot).parse() }.unwrap());
+            if logs_in(slot) {
+                table.mark_authenticated(conn);
+            }
+            evicted.is_none_or(|conn| conn.slot >= 56 && conn.slot != 100)
+        })
+    }
+
+    #[test]
+    fn a_flood_evicts_only_connections_of_its_own_source() {
+        assert!(!survives(|_| "10.0.0.1".into(), |_| false));
+        assert!(survives(|n| format!("10.0.1.{}", n % 3), |_| false));
+        assert!(survives(|n| format!("127.0.0.{}", n % 250), |_| false));
+        assert!(survives(|n| format!("2001:db8::{n}"), |_| false));
+        assert!(survives(|_| "10.0.0.2".into(), |_| true));
+    }
+
+    #[test]
+    fn a_client_with_credentials_survives_a_flood_from_any_source() {
+        assert!(survives(|_| "10.0.0.1".into(), |n| n == 100));
+        assert!(survives(|n| format!("2001:{n}::1"), |n| n == 100));
+    }
+}

@@ -1,0 +1,89 @@
+//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` does so for the tree.
+//!
+//! A precheck is a query of the `core` realm, because clients cannot choose the bytes of those. Its answer may hold a password hash.
+
+use quorate_state::{Command, Envelope, RealmId};
+
+use crate::core::{self, Request};
+use crate::{Machine, Mark, Status, reply};
+
+/// The first byte of the query. The fields of `write_query` follow.
+const PRECHECK: u8 = b'p';
+
+/// The answer to a precheck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precheck<'a> {
+    /// The command must not be logged. This is its reply.
+    Reply(&'a [u8]),
+    /// The command may be logged.
+    Permitted,
+    /// Like `Permitted`. At this revision of users and roles, the user also has write permission for some key.
+    Writer { auth_revision: u64 },
+}
+
+impl Precheck<'_> {
+    fn write(self, out: &mut Vec<u8>) {
+        match self {
+            Precheck::Reply(reply) => out.extend([0].iter().chain(reply)),
+            Precheck::Permitted => out.push(1),
+            Precheck::Writer { auth_revision } => out.extend([2].iter().chain(&auth_revision.to_le_bytes())),
+        }
+    }
+
+    pub fn open(answer: &[u8]) -> Option<Precheck<'_>> {
+        match answer.split_first()? {
+            (0, reply) => Some(Precheck::Reply(reply)),
+            (1, _) => Some(Precheck::Permitted),
+            (_, word) => Some(Precheck::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) }),
+        }
+    }
+}
+
+pub fn write_query(command: &Command<'_>, out: &mut Vec<u8>) {
+    let Envelope { realm, kind, principal, session, request, .. } = command.envelope;
+    out.extend_from_slice(&[PRECHECK, realm, kind]);
+    out.extend_from_slice([principal.into(), session, request].map(u64::to_le_bytes).as_flattened());
+    out.extend_from_slice(command.payload);
+}
+
+/// Returns the command to check, if the query is a precheck.
+#[inline]
+pub(crate) fn open_query(realm: u8, query: &[u8]) -> Option<Command<'_>> {
+    if realm != RealmId::Core as u8 {
+        return None;
+    }
+    let (&[PRECHECK, realm, kind, ref words @ ..], payload) = query.split_first_chunk::<27>()? else {
+        return None;
+    };
+    let [user, session, request] = [0, 1, 2].map(|at| u64::from_le_bytes(words.as_chunks().0[at]));
+    let envelope = Envelope { realm, kind, principal: user as u32, session, request, ..Envelope::default() };
+    Some(Command { envelope, payload })
+}
+
+impl Machine {
+    pub(crate) fn precheck(&self, command: &Command<'_>, mark: &mut Mark, out: &mut Vec<u8>) {
+        let Envelope { realm, kind, session, request, .. } = command.envelope;
+        let (kv, mut buffer) = (self.kv(), Vec::new());
+        mark.spend(2 + command.payload.len() / 64, 0);
+        let is_core = realm == RealmId::Core as u8;
+        let result = match self.core().find_request(session, request) {
+            _ if !is_core && session == 0 => kv.precheck(command, mark, &mut buffer),
+            _ if !kv.has_users() => Ok(Precheck::Permitted),
+            // Exactly-once sessions have no user.
+            _ if session == 0 => Err(Status::UserEmpty),
+            Request::Refused(Status::SessionGone) => Err(Status::SessionGone),
+            _ if is_core && kind == core::CLOSE => Ok(Precheck::Permitted),
+            Request::Answered(result) => Ok(Precheck::Reply(result)),
+            Request::Refused(status) => Err(status),
+            Request::New => Err(Status::UserEmpty),
+        };
+        match result {
+            Ok(answer) => answer.write(out),
+            Err(status) => {
+                buffer.clear();
+                reply::bare(&mut buffer, status, 0);
+                Precheck::Reply(&buffer).write(out);
+            }
+        }
+    }
+}
