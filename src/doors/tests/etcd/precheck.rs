@@ -107,6 +107,27 @@ fn renewals_stay_in_order_behind_a_precheck() {
     }
 }
 
+#[test]
+fn only_the_right_password_and_its_token_reach_the_log() {
+    let (mut w, mut root, _) = with_users();
+    let with_password = |w: &mut World, client: &mut Client, method: &str, password: &[u8]| {
+        let mut out = Vec::new();
+        client.grpc.call(&mut out, &format!("/etcdserverpb.Auth/{method}"), &pair(b"ann", password));
+        client.tell(w, &out);
+        w.passwords.work();
+        client.tell(w, b"").into_iter().find_map(|heard| match heard {
+            Heard::Message(_, response) => Some(within(&response, 2).to_vec()),
+            _ => None,
+        })
+    };
+    with_password(&mut w, &mut root, "UserChangePassword", b"right").unwrap();
+    w.logged.clear();
+    let mut ann = Client::new(&mut w, 2);
+    assert_eq!((with_password(&mut w, &mut ann, "Authenticate", b"wrong"), w.logged.len()), (None, 0));
+    ann.grpc.token = with_password(&mut w, &mut ann, "Authenticate", b"right").unwrap();
+    assert_eq!((ann.call(&mut w, PUT, &pair(b"a", b"")).1, w.logged.len()), (0, 3), "login, lookup and put");
+}
+
 /// Regression: the query for such a key was taken for a request for a picture.
 #[test]
 fn a_key_may_begin_with_any_byte() {
