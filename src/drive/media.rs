@@ -95,6 +95,7 @@ impl PageReader for Dir {
         tracing::error!(
             "{why}; starting again, to load an older checkpoint or to fetch the state from a peer"
         );
+        crate::threads::unpin();
         let failure = crate::memory::this_program().env(LOAD_ALL, "1").exec();
         tracing::error!(
             "cannot execute the binary again: {failure}; start this node with {LOAD_ALL}=1 in its environment"

@@ -136,3 +136,14 @@ fn pin_to(core: usize) {
         tracing::warn!("cannot pin a loop to core {core}: {}; see `taskset -p`", io::Error::last_os_error());
     }
 }
+
+/// Lets this thread use the same cores as the main thread. A program started with `exec` inherits the calling thread's cores.
+pub fn unpin() {
+    // SAFETY: a zeroed cpu_set is valid, and both calls get its true size.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        if libc::sched_getaffinity(libc::getpid(), size_of_val(&set), &mut set) == 0 {
+            libc::sched_setaffinity(0, size_of_val(&set), &set);
+        }
+    }
+}

@@ -130,7 +130,12 @@ impl Replica {
     /// snapshot. Returns false if there is none.
     pub(super) fn rebase_over_lost(&mut self, now: Nanos) -> bool {
         let Some(lost) = self.log.first_unknown() else { return false };
-        let covers = |own: &Base| own.index >= lost && self.log.continues(own);
+        // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters. A node
+        // without other members has no alternative.
+        let is_alone = self.config().members().len() == 1;
+        let covers = |own: &Base| {
+            own.index >= lost && self.log.continues(own) && (is_alone || !self.log.may_hide_config(own.index))
+        };
         let base = self.snapshots.newest(covers);
         base.into_iter().for_each(|base| self.rebase(now, base));
         base.is_some()

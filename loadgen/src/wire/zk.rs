@@ -112,8 +112,8 @@ impl Driver for Zk {
                     end(out, frame);
                 }
                 let frame = begin(out, xid, GET_CHILDREN);
-                let nth = Zk::roots(&self.shape) - 1;
-                put_bytes(out, nth_parent(&self.shape.prefix, nth));
+                let depth = Zk::roots(&self.shape).checked_sub(1);
+                put_bytes(out, depth.map_or(b"/", |depth| nth_parent(&self.shape.prefix, depth)));
                 out.push(0);
                 frame
             }

@@ -72,6 +72,7 @@ fn a_lost_batch_that_may_have_changed_the_members_is_not_skipped_without_a_peer(
     assert_eq!(node.next_base(0, false), Some(base), "the head shows that it was an ordinary batch");
     let (mut node, base) = with_snapshot(&[3], &[]);
     assert_eq!(node.next_base(0, false), None);
+    assert!(!node.rebase_over_lost(Nanos(1)), "not even if no node can be elected");
 
     let (epoch, config) = (Epoch(1), Membership::of_voters(4));
     let offer =
