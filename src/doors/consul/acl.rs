@@ -113,6 +113,12 @@ fn list(
     Ok(Progress::Done)
 }
 
+/// Whether a policy takes effect in this datacenter.
+pub fn applies_in(policy: &serde_json::Map<String, Value>, datacenter: &str) -> Result<bool, String> {
+    let datacenters = shapes::texts(policy, "Datacenters")?.unwrap_or_default();
+    Ok(datacenters.is_empty() || datacenters.contains(&datacenter))
+}
+
 pub fn tokens(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     list(Kind::Token, request, context, state, reply)
 }
@@ -315,9 +321,8 @@ fn put_named(
         }
     };
     let mut rules = rules.map_err(bad)?;
-    let places = shapes::texts(fields, "Datacenters").map_err(bad)?.unwrap_or_default();
-    if !places.is_empty() && !places.contains(&context.datacenter()) {
-        rules.clear(); // The policy applies only to other datacenters.
+    if !applies_in(fields, context.datacenter()).map_err(bad)? {
+        rules.clear();
     }
     if id.is_some_and(|id| id[..15] == [0; 15]) && old.is_some_and(|old| old.rules != rules) {
         return Err(bad(format!("Changing the Rules for the builtin {name} policy is not permitted")));

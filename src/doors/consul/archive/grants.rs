@@ -79,6 +79,9 @@ pub fn take(kind: Kind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> O
     };
     let (policies, roles) = (links("Policies"), links("Roles"));
     let (shape, name, rules) = match kind {
+        Kind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
+            (shapes::POLICY, text(&object, "Name"), Ok(Vec::new()))
+        }
         Kind::Policy => (shapes::POLICY, text(&object, "Name"), compile(text(&object, "Rules"))),
         Kind::Role => (shapes::ROLE, text(&object, "Name"), identity_rules(fields, "role", datacenter)),
         Kind::Token => {
@@ -121,5 +124,21 @@ mod tests {
         assert_eq!(bytes[..9], [1, 0, 0, 0, 14, 220, 229, 232, 0]);
         assert_eq!((bytes.len(), read_moment(&bytes)), (15, Some(1_700_000_000_250)));
         assert_eq!(read_moment(&[1, 2]), None);
+    }
+
+    #[test]
+    fn a_restored_policy_has_rules_only_in_its_datacenters() {
+        let policy = serde_json::json!({
+            "ID": "11111111-1111-1111-1111-111111111111", "Name": "p", "Rules": "acl = \"write\"", "Datacenters": ["dc2"],
+        });
+        let mut record = Vec::new();
+        put_json(&mut record, &policy);
+        let value = Value::take(&mut &record[..]).unwrap().unwrap();
+        let [without_rules, with_rules] = ["dc1", "dc2"].map(|datacenter| {
+            let mut ops = Ops::bare();
+            take(Kind::Policy, &value, datacenter, &mut ops).unwrap();
+            ops.payload.len()
+        });
+        assert!(without_rules < with_rules);
     }
 }

@@ -17,7 +17,7 @@ use crate::codec::write;
 use crate::realm::{ENTERED, IGNORED, kv_write, malformed, propose};
 use crate::state::call::Phase;
 use crate::state::lane::Etcd;
-use crate::state::recipe::{Entry, Recipe, Stage, guarded, prefix_range, read_contenders};
+use crate::state::recipe::{Entry, LeaderScan, Recipe, Stage, guarded, prefix_range, read_contenders};
 use crate::state::session::Session;
 
 /// The TTL of the lease that the door grants when the client supplies none.
@@ -173,7 +173,7 @@ impl Session {
         let found = Found::open(reply.body)
             .ok_or(refusal(code::INTERNAL, "the state machine returned a malformed range"))?;
         if matches!(method, Method::Leader | Method::Observe) {
-            return self.on_leader(door, cx, stream, recipe, reply, found.bytes);
+            return self.on_leader(door, cx, stream, recipe, reply, &found);
         }
         for record in Record::all(found.bytes) {
             recipe.is_there |= record.create == recipe.created && record.key == recipe.key;
@@ -194,10 +194,8 @@ impl Session {
             return Err(refusal(code::UNKNOWN, "mutex: session is expired"));
         }
         if let Some((_, key)) = recipe.older.take().filter(|_| !planted::is(Bug::LockPastOthers)) {
-            recipe.stage = Stage::Waiting;
             recipe.watch = self.watch_for(door, cx, stream, (&key, &[]), reply.revision);
-            self.store_recipe(stream, recipe);
-            return Ok(());
+            return self.wait_for_watch(stream, recipe);
         }
         let header = Header::of(cx.standing());
         self.respond(cx, stream, |out| {
@@ -223,10 +221,23 @@ impl Session {
         stream: u32,
         mut recipe: Box<Recipe>,
         reply: &Reply<'_>,
-        records: &[u8],
+        found: &Found<'_>,
     ) -> Result<(), Refusal> {
         let observes = self.conn().server.call(stream).is_some_and(|call| call.method == Method::Observe);
-        let oldest = Record::all(records).min_by_key(|record| record.create);
+        let scan = recipe
+            .leader_scan
+            .take()
+            .unwrap_or(LeaderScan { revision: reply.revision, ..LeaderScan::default() });
+        let oldest =
+            Record::all(&scan.oldest).chain(Record::all(found.bytes)).min_by_key(|record| record.create);
+        if reply.flags & reply_flag::PARTIAL != 0 {
+            let mut encoded = Vec::new();
+            oldest.inspect(|record| record.write(true, &mut encoded));
+            recipe.leader_scan = Some(LeaderScan { oldest: encoded, ..scan });
+            read_contenders(cx, stream, &recipe, Level::Local, Some(found.next));
+            self.store_recipe(stream, recipe);
+            return Ok(());
+        }
         let header = Header::of(cx.standing());
         if !observes {
             let oldest = oldest.ok_or(refusal(code::UNKNOWN, "election: no leader"))?;
@@ -247,11 +258,23 @@ impl Session {
         }
         if recipe.watch == 0 {
             let (key, end) = prefix_range(&recipe.name);
-            recipe.watch = self.watch_for(door, cx, stream, (&key, &end), reply.revision);
+            recipe.watch = self.watch_for(door, cx, stream, (&key, &end), scan.revision);
         }
+        self.wait_for_watch(stream, recipe)?;
+        if scan.is_stale {
+            self.wake_recipe(cx, stream);
+        }
+        Ok(())
+    }
+
+    /// Parks a call until its watch fires. A call that could not open its watch fails, which removes its key.
+    fn wait_for_watch(&mut self, stream: u32, mut recipe: Box<Recipe>) -> Result<(), Refusal> {
+        let has_watch = recipe.watch != 0;
         recipe.stage = Stage::Waiting;
         self.store_recipe(stream, recipe);
-        Ok(())
+        has_watch
+            .then_some(())
+            .ok_or(refusal(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits"))
     }
 }
 

@@ -43,9 +43,10 @@ impl Session {
     pub(crate) fn wake_recipe(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(call) = self.conn().server.call(stream) else { return };
         cx.user = call.user;
-        if let Phase::Recipe(recipe) = &mut call.phase
-            && recipe.stage == Stage::Waiting
-        {
+        let Phase::Recipe(recipe) = &mut call.phase else { return };
+        if let Some(scan) = &mut recipe.leader_scan {
+            scan.is_stale = true;
+        } else if recipe.stage == Stage::Waiting {
             recipe.stage = Stage::Reading;
             read_contenders(cx, stream, recipe, Level::Local, None);
         }
@@ -122,7 +123,7 @@ impl Session {
         }
     }
 
-    /// Opens an internal watch for changes after `revision`. Returns its number.
+    /// Opens an internal watch for changes after `revision`. Returns its number, or 0 if there are too many watches.
     pub(crate) fn watch_for(
         &mut self,
         door: &mut Etcd,
@@ -138,7 +139,11 @@ impl Session {
         watches.ids.insert((stream, watch.id), number);
         watches.all.insert(number, watch);
         let want = Want { key, end, revision: revision + 1, sub: 0, before: false, user: cx.user };
-        door.watches.open(self, cx, number, &want, Level::Local);
+        if !door.watches.open(self, cx, number, &want, Level::Local) {
+            self.drop_watch(number);
+            door.counts.limits.watches_refused.add(1);
+            return 0;
+        }
         number
     }
 

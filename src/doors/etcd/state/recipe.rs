@@ -31,6 +31,18 @@ pub struct Recipe {
     pub is_there: bool,
     /// The leader's key and mod revision that were last sent to an observer.
     pub last_sent: (Vec<u8>, u64),
+    pub leader_scan: Option<LeaderScan>,
+}
+
+/// A search for the leader among candidates that fill more than one page.
+#[derive(Debug, Default)]
+pub struct LeaderScan {
+    /// The revision of the first page.
+    pub revision: u64,
+    /// The encoded record of the oldest candidate so far.
+    pub oldest: Vec<u8>,
+    /// A candidate has changed since the first page, so an observer needs another scan.
+    pub is_stale: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

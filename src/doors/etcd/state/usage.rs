@@ -50,7 +50,7 @@ fn of_call(call: &Call) -> Memory {
         // A recipe has up to three keys that begin with its name.
         Phase::Recipe(recipe) => Memory {
             input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),
-            output: 0,
+            output: recipe.leader_scan.as_ref().map_or(0, |scan| scan.oldest.len()),
         },
         _ => Memory { input, output: 0 },
     }

@@ -2,7 +2,7 @@
 
 use quorate_base::ConnId;
 use quorate_doors::etcd::CALLS;
-use quorate_wire::protobuf::{number_in, put_bytes, put_message, put_number};
+use quorate_wire::protobuf::{number_in, put_bytes, put_message, put_number, within};
 
 use super::users::turn_on;
 use super::{Client, World, world};
@@ -118,4 +118,17 @@ fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
     w.end(caller);
     w.settle();
     assert_eq!(count(&mut w, &mut holder, "k"), 1);
+}
+
+#[test]
+fn the_leader_is_the_oldest_candidate_of_all_pages() {
+    let mut w = world();
+    let mut client = Client::named(&mut w, 1, None);
+    for number in (0..150).rev() {
+        let mut put = message(0, format!("e/{number:03}").as_bytes());
+        put_bytes(&mut put, 2, &[b'x'; 10_000]);
+        assert_eq!(client.call(&mut w, "/etcdserverpb.KV/Put", &put).1, 0);
+    }
+    let (response, ..) = client.call(&mut w, "/v3electionpb.Election/Leader", &message(0, b"e"));
+    assert_eq!(within(within(&response, 2), 1), b"e/149");
 }
