@@ -74,9 +74,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 impl Pipe {
-    /// Connects, and opens the exactly-once session if the configuration asks for one.
-    pub fn connect(config: Config) -> Result<Pipe, Error> {
-        let mut pipe = Pipe {
+    fn new(config: Config) -> Pipe {
+        Pipe {
             config,
             link: None,
             server: 0,
@@ -89,7 +88,12 @@ impl Pipe {
             gone_leases: Vec::new(),
             connections: 0,
             seen: 0,
-        };
+        }
+    }
+
+    /// Connects, and opens the exactly-once session if the configuration asks for one.
+    pub fn connect(config: Config) -> Result<Pipe, Error> {
+        let mut pipe = Pipe::new(config);
         let deadline = pipe.deadline();
         pipe.ensure_link(deadline)?;
         pipe.ensure_session()?;
@@ -109,7 +113,7 @@ impl Pipe {
             let number = self.free_number();
             return self.start(Ask::Write, number, archive, Again::No);
         }
-        self.wait_while(Pipe::window_is_full)?;
+        self.wait_while(|pipe| pipe.window_is_full() || pipe.is_full())?;
         self.ensure_session()?; // It may have expired during the wait.
         let number = self.next;
         let ticket = self.start(Ask::Write, number, archive, Again::Yes)?;
@@ -449,8 +453,10 @@ impl Pipe {
             Err(error) => *error == Error::SessionGone,
         };
         let of_session = number < FREE;
-        if gone && of_session {
+        if gone && of_session && sent.again == Again::Yes {
             self.session = None;
+            // The server has forgotten which of the session's other writes it has applied, so a retry could apply one twice.
+            self.outstanding.range_mut(..FREE).for_each(|(_, write)| write.again = Again::No);
         }
         if !sent.abandoned {
             let result = if gone && of_session { Err(Error::SessionGone) } else { result };
@@ -537,4 +543,20 @@ fn opened(mut reply: &[u8]) -> Result<(u64, Open), Error> {
     }
     let (id, open) = reply.body.split_first_chunk::<8>().ok_or(strange.clone())?;
     Ok((u64::from_le_bytes(*id), Open::decode(open).ok_or(strange)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_of_an_expired_session_are_not_resent() {
+        let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
+        for number in [1, 2] {
+            pipe.outstanding.insert(number, Sent { frame: Vec::new(), again: Again::Yes, abandoned: false });
+        }
+        pipe.on_done(1, Err(Error::SessionGone));
+        pipe.lose_link();
+        assert_eq!(pipe.done.get(&2), Some(&Err(Error::Unknown)));
+    }
 }

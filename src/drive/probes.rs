@@ -303,7 +303,10 @@ fn run(
     };
     let both = [read(out.map(|out| Box::new(out) as _)), read(err.map(|err| Box::new(err) as _))];
     let code = loop {
-        match child.try_wait() {
+        // A background process of the script may keep the pipes open. The timeout applies to that process too.
+        let is_output_complete = both.iter().all(|reader| reader.is_finished());
+        let status = if is_output_complete { child.try_wait() } else { Ok(None) };
+        match status {
             Ok(Some(status)) => break status.code(),
             Ok(None) if may_run() => std::thread::sleep(Duration::from_millis(10)),
             _ => {
@@ -393,5 +396,12 @@ mod tests {
         }
         let output = begin(connect(false), 100, None).recv().unwrap();
         assert!(output.contains("i/o timeout") || output == "Silence", "{output}");
+    }
+
+    #[test]
+    fn a_background_process_does_not_extend_the_timeout() {
+        let (start, timeout) = (Instant::now(), Duration::from_millis(500));
+        let args = ["sh", "-c", "sleep 5 &"].map(String::from);
+        assert!(run(&args, timeout, || start.elapsed() < timeout).is_err());
     }
 }
