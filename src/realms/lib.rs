@@ -6,6 +6,8 @@
 
 pub mod catalog;
 pub mod core;
+#[cfg(test)]
+mod disk_tests;
 pub mod kv;
 pub mod machine;
 pub mod precheck;

@@ -232,7 +232,7 @@ impl Realm for Registers {
     }
 
     fn query_wants(&self, _query: &[u8], wants: &mut Wants) -> bool {
-        self.tables[0].want_range(Span { from: &[], end: None, back: false }, usize::MAX, wants);
+        self.tables[0].prefetch(wants).range(Span { from: &[], end: None, back: false }, usize::MAX);
         false
     }
 

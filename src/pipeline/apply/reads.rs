@@ -204,6 +204,9 @@ impl Apply {
             if at == reads.items.len() {
                 break true;
             }
+            if self.machine.trim_loans() {
+                self.reads.mark.visits = 0;
+            }
             if self.reads.mark.visits == 0 {
                 break false;
             }

@@ -15,6 +15,8 @@ use super::Tickets;
 /// Reads in flight: of leaves that are needed, and of whole strips in the background.
 const LEAF_READS: usize = 64;
 const STRIP_READS: usize = 2;
+/// No further read of needed leaves begins while so many bytes are in flight.
+const READ_BYTES: usize = 8 << 20;
 /// The look-ahead in the log pauses while so many leaves wait for their reads.
 const AHEAD: usize = 1024;
 /// Adjacent leaves share a read of up to this many bytes.
@@ -60,6 +62,7 @@ pub struct Pager {
     /// After a start with enough memory: the leaves to read in the background, and from when on.
     pub fill: Option<(Nanos, Fill)>,
     strip_reads: usize,
+    read_bytes: usize,
 }
 
 impl Pager {
@@ -110,7 +113,7 @@ impl Pager {
 
     /// The next read of leaves that were requested.
     pub fn read(&mut self, root: &Arc<Root>, tickets: &mut Tickets) -> Option<StoreIn> {
-        while self.pending.len() < LEAF_READS {
+        while self.pending.len() < LEAF_READS && self.read_bytes < READ_BYTES {
             let (kind, mut wants) = match self.again.pop() {
                 Some(want) => (Kind::Repeated, vec![want]),
                 None => (Kind::First, self.next_run()?),
@@ -146,6 +149,7 @@ impl Pager {
     fn begin(&mut self, kind: Kind, wants: Wants, root: &Arc<Root>, tickets: &mut Tickets) -> StoreIn {
         let (ticket, (at, len)) = (tickets.next(), span_of(&wants));
         self.pending.insert(ticket, (kind, wants));
+        self.read_bytes += len;
         StoreIn::PagesRead { ticket, root: root.clone(), at, len }
     }
 
@@ -171,7 +175,8 @@ impl Pager {
     pub fn take(&mut self, parts: &mut impl Parts, ticket: u64, bytes: &[u8]) -> usize {
         let Some((kind, wants)) = self.pending.remove(&ticket) else { return 0 };
         self.strip_reads -= usize::from(kind == Kind::Background);
-        let at = span_of(&wants).0;
+        let (at, len) = span_of(&wants);
+        self.read_bytes -= len;
         for &want in &wants {
             match (self.bringer.bring(parts, want, at, bytes), kind) {
                 (Ok(()), _) => self.end(want.at()),

@@ -121,7 +121,8 @@ impl Picture {
 
 impl Store {
     fn walk(&self, walk: &mut Walk, visits: &mut usize, mut each: impl FnMut(&Past<'_>)) -> bool {
-        while *visits > 0 {
+        let granted = *visits;
+        while !self.pauses(*visits, granted) {
             match std::mem::take(&mut walk.stage) {
                 Stage::Begin => {
                     walk.first = self.first_of(self.compacted + 1);
@@ -132,7 +133,7 @@ impl Store {
                     let mut key = Vec::new();
                     for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(&from)) {
                         stored_key.copy_to(&mut key);
-                        if *visits == 0 {
+                        if self.pauses(*visits, granted) {
                             walk.stage = Stage::Gather(key);
                             break;
                         }

@@ -47,14 +47,19 @@ impl Kv {
                 .map(|(key, _)| key.to_vec())
                 .collect()
         };
-        let [keys, attached, leases] = [KEYS, ATTACHED, LEASES].map(first);
-        keys.iter().for_each(|key| store.forget(key));
+        let [attached, leases] = [ATTACHED, LEASES].map(first);
+        let had_keys = !store.tables[KEYS].is_empty();
+        for _ in 0..SLICE_DELETES {
+            let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else { break };
+            store.forget(&key);
+            store.tables[KEYS].trim_loans();
+        }
         attached.iter().for_each(|key| _ = store.tables[ATTACHED].remove(key));
         for lease in leases.iter().filter_map(|lease| lease[..].try_into().ok()) {
             self.end_lease(u64::from_be_bytes(lease));
         }
         self.freeing = false;
-        if !(keys.is_empty() && attached.is_empty() && leases.is_empty()) {
+        if had_keys || !(attached.is_empty() && leases.is_empty()) {
             return reply_flag::MORE;
         }
         let store = &mut self.store;

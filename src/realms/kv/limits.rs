@@ -5,7 +5,7 @@ use quorate_state::Table;
 
 use super::Kv;
 use super::ops::{ArchivedRange, ArchivedSort, flag};
-use super::store::KEYS;
+use super::store::{KEYS, Store};
 
 /// A command's reply takes no further record once it has this size.
 pub(super) const REPLY_BYTES: usize = 4 << 20;
@@ -17,6 +17,20 @@ pub(super) const SCANNED_MAX: u64 = 100_000;
 pub(super) fn records_in(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
     let upto = if end == [0] { table.len() } else { table.rank(end) };
     upto.saturating_sub(table.rank(key))
+}
+
+impl Store {
+    /// See `Table::should_pause`.
+    #[inline]
+    pub fn should_pause(&self) -> bool {
+        self.tables[KEYS].should_pause()
+    }
+
+    /// Whether a scan stops with `left` of its `granted` visits. Blocking reads never stop it before its first record.
+    #[inline]
+    pub fn pauses(&self, left: usize, granted: usize) -> bool {
+        left == 0 || left < granted && self.should_pause()
+    }
 }
 
 impl Kv {

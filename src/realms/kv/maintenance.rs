@@ -243,8 +243,8 @@ impl Kv {
     /// A put that keeps its value writes that value again.
     fn cost_of_put(&self, put: &PutRef<'_>) -> u64 {
         let keeps = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
-        let kept = keeps.then(|| self.store.at(put.key, super::store::NOW)).flatten();
-        KEY_COST + (put.key.len() + kept.map_or(put.value.len(), |kept| kept.value().len())) as u64
+        let kept = keeps.then(|| self.kept_bytes(put.key)).flatten();
+        KEY_COST + (put.key.len() + kept.unwrap_or(put.value.len())) as u64
     }
 }
 

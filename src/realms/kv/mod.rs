@@ -18,6 +18,7 @@ mod maintenance;
 pub mod model;
 mod picture;
 mod precheck;
+mod plan;
 mod read;
 mod rights;
 mod run;
@@ -93,6 +94,7 @@ pub struct Kv {
     run: Option<run::Run>,
     /// The last finished run, whose buffers the next one reuses.
     ended: run::Run,
+    planning: plan::Planning,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     heard_of: Nanos,
     /// The time of the last command. Unlike `heard_of`, it is never ahead of the time of the next one.
@@ -146,6 +148,7 @@ impl Kv {
             granted: 0,
             run: None,
             ended: run::Run::default(),
+            planning: plan::Planning::default(),
             heard_of: Nanos(0),
             applied_at: Nanos(0),
             watched: Cell::new(Detail::Nothing),
@@ -269,6 +272,7 @@ impl Realm for Kv {
         self.heard_of = self.heard_of.max(at.ticks);
         self.applied_at = at.ticks;
         self.level = at.level;
+        self.store.tables[KEYS].trim_loans();
         self.ageing.pass(at.ticks, self.store.revision);
         let number = command.payload.try_into().map(u64::from_le_bytes);
         let status = match (command.envelope.kind, number) {

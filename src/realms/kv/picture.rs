@@ -131,7 +131,15 @@ impl Picture {
         bounds: &Bounds,
         visits: &mut usize,
     ) -> (u64, Option<Vec<u8>>) {
-        self.slice(|store| store.count(range, bounds.flags & flag::DESCEND != 0, bounds.revision, visits))
+        let (back, mut total, mut from) = (bounds.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
+        loop {
+            let rest = super::part(range.0, range.1, back, from.as_deref());
+            let (count, next) = self.slice(|store| store.count(rest, back, bounds.revision, visits));
+            (total, from) = (total + count, next);
+            if from.is_none() || *visits == 0 {
+                return (total, from);
+            }
+        }
     }
 
     /// Scans a range at the revision and in the direction of `bounds`, until `each` returns false. `each` gets every key, and

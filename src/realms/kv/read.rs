@@ -320,7 +320,7 @@ impl Kv {
                     break;
                 }
                 stored.copy_to(&mut key);
-                if *visits == 0 {
+                if *visits == 0 || count > 0 && self.store.should_pause() {
                     next = key[8..].to_vec();
                     break;
                 }

@@ -407,7 +407,7 @@ impl Store {
     }
 
     /// Scans a range at a revision in key order, until `each` returns false. Each visited version decrements `visits`. If they
-    /// run out, returns the key at which to continue.
+    /// run out, or the scan `pauses` earlier, returns the key at which to continue.
     pub fn scan(
         &self,
         range: (&[u8], &[u8]),
@@ -423,14 +423,14 @@ impl Store {
             }
             return None;
         }
-        let mut key = Vec::new();
+        let (mut key, granted) = (Vec::new(), *visits);
         let mut moment = Moment { at, limit: None };
         for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(from)) {
             if end != [0] && stored_key.order(end).is_ge() {
                 return None;
             }
             stored_key.copy_to(&mut key);
-            if *visits == 0 {
+            if self.pauses(*visits, granted) {
                 if planted::is(Bug::SkipKeyBetweenTurns) {
                     key.push(0);
                 }
@@ -473,7 +473,7 @@ impl Store {
         if end.is_empty() {
             return self.scan(range, at, visits, each);
         }
-        let mut key = Vec::new();
+        let (mut key, granted) = (Vec::new(), *visits);
         let mut moment = Moment { at, limit: None };
         let top = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
         for (stored_key, record) in self.tables[KEYS].descend(top) {
@@ -481,7 +481,7 @@ impl Store {
                 return None;
             }
             stored_key.copy_to(&mut key);
-            if *visits == 0 {
+            if self.pauses(*visits, granted) {
                 key.push(0); // The end is exclusive, and this key is still unvisited.
                 return Some(key);
             }

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
-use quorate_state::table::Span;
+use quorate_state::table::{Prefetch, Span};
 use quorate_state::{Command, Wants};
 
 use super::guarded::Guarded;
@@ -24,7 +24,7 @@ const RECORDS: usize = 2 * VISITS + TXN_STEPS_MAX;
 
 struct Wanting<'a> {
     kv: &'a Kv,
-    wants: &'a mut Wants,
+    leaves: Prefetch<'a>,
     /// Records that may still be named for ranges.
     left: usize,
     /// Only single keys were named so far.
@@ -33,7 +33,7 @@ struct Wanting<'a> {
 
 impl Wanting<'_> {
     fn key(&mut self, key: &[u8]) {
-        self.kv.store.tables[KEYS].want(key, self.wants);
+        self.leaves.key(key);
     }
 
     /// Takes up to `records` from the budget.
@@ -49,7 +49,7 @@ impl Wanting<'_> {
         }
         let (span, granted) =
             (Span { from, end: Some(end).filter(|end| *end != [0]), back }, self.spend(records));
-        self.left += granted.saturating_sub(self.kv.store.tables[KEYS].want_range(span, granted, self.wants));
+        self.left += granted.saturating_sub(self.leaves.range(span, granted));
         span.end.into_iter().chain([from]).for_each(|key| self.key(key)); // A count looks at both ends.
     }
 
@@ -98,7 +98,7 @@ impl Wanting<'_> {
 
     fn op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
-        if self.kv.may(user, op, &mut Leases::default(), &mut 1).is_err() {
+        if self.leaves.is_full() || self.kv.may(user, op, &mut Leases::default(), &mut 1).is_err() {
             return;
         }
         match op {
@@ -159,7 +159,12 @@ impl Kv {
 
     pub(super) fn want_command(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
         // A permission check may look at the keys of a lease.
-        let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: !self.auth.is_on() };
+        let mut wanting = Wanting {
+            kv: self,
+            leaves: self.store.tables[KEYS].prefetch(wants),
+            left: RECORDS,
+            is_exact: !self.auth.is_on(),
+        };
         let (payload, user) = (command.payload, command.envelope.principal);
         match command.envelope.kind {
             ops::WRITE => Write::open(payload).into_iter().for_each(|write| wanting.write(user, &write.ops)),
@@ -185,12 +190,17 @@ impl Kv {
             _ => return wanting.is_exact,
         }
         wanting.freed(2); // Every write frees a little.
-        wanting.is_exact
+        wanting.is_exact && !wanting.leaves.is_full()
     }
 
     /// Returns true for a read of a single key.
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) -> bool {
-        let mut wanting = Wanting { kv: self, wants, left: RECORDS, is_exact: false };
+        let mut wanting = Wanting {
+            kv: self,
+            leaves: self.store.tables[KEYS].prefetch(wants),
+            left: RECORDS,
+            is_exact: false,
+        };
         match Query::open(ops::strip_picture(query).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
                 wanting.left = self.visits_of(range);

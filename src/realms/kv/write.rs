@@ -3,7 +3,6 @@
 //! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when a turn's visits run out.
 //! Readers do not see partial results, because the store's revision advances only at the end.
 
-use std::cmp::Ordering;
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
@@ -13,12 +12,12 @@ use quorate_state::Command;
 use super::Kv;
 use super::limits::{REPLY_BYTES, SCANNED_MAX};
 use super::ops::{
-    ArchivedCompare, ArchivedDelete, ArchivedMust, ArchivedOp, ArchivedSort, ArchivedStep, ArchivedTarget,
-    ArchivedTxn, BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef, TXN_STEPS_MAX, Write, flag, reply_flag,
+    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef,
+    Write, flag, reply_flag,
 };
 use super::read::Gather;
 use super::run::{Item, Run, Sweep};
-use super::store::{ATTACHED, Before, NOW, Version, emit_deletion};
+use super::store::{ATTACHED, Before, NOW, emit_deletion};
 use super::{Detail, SLICE_DELETES, SMALL_VISITS, VISITS};
 use crate::reply::{self, Status};
 use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
@@ -34,26 +33,23 @@ impl Kv {
         let mut visits = VISITS;
         while let Some(op) = write.ops.get(run.op) {
             let started = !run.plan.is_empty();
-            if !started && visits == 0 {
+            if !started && (visits == 0 || self.store.should_pause()) {
                 self.run = Some(run);
                 return Flow::Again;
             }
             let result = match started {
-                true => Ok(()),
+                true => Ok(Flow::Done),
                 false => match self.may(command.envelope.principal, op, &mut run.leases, &mut visits) {
-                    Ok(Flow::Again) => {
-                        self.run = Some(run);
-                        return Flow::Again;
-                    }
                     Ok(Flow::Done) => self.start(at, op, &mut run, &mut visits, effects),
-                    Err(status) => Err(status),
+                    other => other,
                 },
             };
             match result {
                 Err(status) if write.ops.len() == 1 => self.refuse_whole(command, status, effects),
                 Err(status) => reply::bare(&mut effects.reply, status, self.store.revision),
-                Ok(()) => {
-                    if self.carry_on(op, &mut run, &mut visits, effects) == Flow::Again {
+                Ok(flow) => {
+                    if flow == Flow::Again || self.carry_on(op, &mut run, &mut visits, effects) == Flow::Again
+                    {
                         self.run = Some(run);
                         return Flow::Again;
                     }
@@ -113,21 +109,18 @@ impl Kv {
         run: &mut Run,
         visits: &mut usize,
         effects: &mut Effects,
-    ) -> Result<(), Status> {
+    ) -> Result<Flow, Status> {
         op.check(self.level)?;
-        self.admits(op)?;
+        if !matches!(op, ArchivedOp::Txn(_)) {
+            self.admits(op)?;
+        }
         match op {
             ArchivedOp::Put(put) => {
                 self.may_put(&put.lying())?;
                 self.put(&put.lying(), run, effects);
             }
             ArchivedOp::Delete(_) => run.plan.push(Item::Delete),
-            ArchivedOp::Txn(txn) => {
-                let mut left = VISITS + TXN_STEPS_MAX;
-                let chosen = self.choose(txn, 0, &mut run.plan, &mut left);
-                *visits = visits.saturating_sub(VISITS + TXN_STEPS_MAX - left);
-                chosen.inspect_err(|_| run.plan.clear())?;
-            }
+            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut run.plan, visits),
             ArchivedOp::Grant(grant) => {
                 let granted = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), at.ticks)?;
                 let start = reply::begin(&mut effects.reply);
@@ -145,93 +138,17 @@ impl Kv {
                 reply::bare(&mut effects.reply, Status::Ok, self.store.revision);
             }
         }
-        Ok(())
+        Ok(Flow::Done)
     }
 
     pub(super) fn may_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
         if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
             return Err(Status::LeaseNotFound);
         }
-        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.store.at(put.key, NOW).is_none() {
+        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.kept_bytes(put.key).is_none() {
             return Err(Status::KeyNotFound);
         }
         Ok(())
-    }
-
-    /// Evaluates a node's compares against the state before the transaction, and appends its steps to the plan. `visits` bounds
-    /// all compares together, because they run in one turn.
-    fn choose(
-        &self,
-        txn: &ArchivedTxn,
-        node: usize,
-        plan: &mut Vec<Item>,
-        visits: &mut usize,
-    ) -> Result<(), Status> {
-        let branches = &txn.nodes[node];
-        let mut succeeded = true;
-        for compare in branches.compares.iter() {
-            if !self.holds(compare, visits)? {
-                succeeded = false;
-                break;
-            }
-        }
-        plan.push(Item::Enter { succeeded });
-        let branch = if succeeded { &branches.then } else { &branches.otherwise };
-        for (at, step) in branch.iter().enumerate() {
-            match step {
-                ArchivedStep::Node(next) => self.choose(txn, next.to_native() as usize, plan, visits)?,
-                ArchivedStep::Put(put) => {
-                    self.may_put(&put.lying())?;
-                    plan.push(Item::Step { node, then: succeeded, at });
-                }
-                ArchivedStep::Range(range) => {
-                    self.readable(range.revision.to_native())?;
-                    plan.push(Item::Step { node, then: succeeded, at });
-                }
-                ArchivedStep::Delete(_) => plan.push(Item::Step { node, then: succeeded, at }),
-            }
-        }
-        plan.push(Item::Leave);
-        Ok(())
-    }
-
-    fn holds(&self, compare: &ArchivedCompare, visits: &mut usize) -> Result<bool, Status> {
-        let judge = |order: Ordering| match compare.must_be {
-            ArchivedMust::Equal => order.is_eq(),
-            ArchivedMust::Greater => order.is_gt(),
-            ArchivedMust::Less => order.is_lt(),
-            ArchivedMust::NotEqual => order.is_ne(),
-        };
-        let against = |version: Option<Version<'_>>| {
-            let number = |actual: fn(&Version<'_>) -> u64, wanted: u64| {
-                judge(version.as_ref().map_or(0, actual).cmp(&wanted))
-            };
-            match &compare.target {
-                ArchivedTarget::Version(n) => number(|version| version.version(), n.to_native()),
-                ArchivedTarget::Create(n) => number(|version| version.create(), n.to_native()),
-                ArchivedTarget::Mod(n) => number(|version| version.modified(), n.to_native()),
-                ArchivedTarget::Lease(n) if self.level > 1 => {
-                    let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                    judge(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
-                }
-                ArchivedTarget::Lease(n) => number(|version| version.lease(), n.to_native()),
-                // Every value comparison fails for an absent key, even `NotEqual`.
-                ArchivedTarget::Value(value) => {
-                    version.is_some_and(|version| judge(version.value().cmp(value.as_slice())))
-                }
-            }
-        };
-        let (mut any, mut all) = (false, true);
-        let judged_at = self.judged_at();
-        let next = self.store.scan((&compare.key, &compare.end), judged_at, visits, |_, version| {
-            any = true;
-            all &= against(Some(version));
-            all
-        });
-        if all && next.is_some() {
-            return Err(Status::RangeTooLarge);
-        }
-        Ok(if any { all } else { against(None) })
     }
 
     /// Executes the plan until it is done or `visits` runs out.
@@ -243,7 +160,7 @@ impl Kv {
         effects: &mut Effects,
     ) -> Flow {
         while let Some(item) = run.plan.get(run.at) {
-            if *visits == 0 {
+            if *visits == 0 || self.store.should_pause() {
                 return Flow::Again;
             }
             let flow = match (item, op) {
@@ -430,19 +347,20 @@ impl Kv {
         let keep = delete.flags.to_native() & flag::BEFORE != 0;
         let from = run.sweep.as_mut().and_then(|sweep| sweep.next.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        let mut full = None;
+        let (mut full, mut bytes) = (None, 0);
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
             *visits = visits.saturating_sub(4);
             self.end_sweep(run, effects);
             return Flow::Done;
         }
-        let next = self.store.scan(range, NOW, visits, |key, _| {
-            if keys.len() == SLICE_DELETES {
+        let next = self.store.scan(range, NOW, visits, |key, version| {
+            if keys.len() == SLICE_DELETES || bytes >= VISITS * BYTES_PER_VISIT {
                 full = Some(key.to_vec());
                 return false;
             }
             keys.push(key.to_vec());
+            bytes += version.value().len();
             true
         });
         let (mut moved, mut rest) = (0, keys.iter());

@@ -65,6 +65,11 @@ impl Machine {
         self.paged().map(Table::loans).iter().sum()
     }
 
+    /// See `Table::trim_loans`.
+    pub fn trim_loans(&mut self) -> bool {
+        self.kv.tables_mut()[kv::KEYS].trim_loans() | self.tree.tables_mut()[tree::NODES].trim_loans()
+    }
+
     pub fn return_loans(&mut self) {
         self.kv.tables_mut()[kv::KEYS].return_loans();
         self.tree.tables_mut()[tree::NODES].return_loans();

@@ -1,13 +1,14 @@
 //! Prefetches the znodes that the next commands and queries will look up: from memory, or after a start from the disk. Nearly
 //! every record starts with its path.
 
-use quorate_state::table::Span;
+use quorate_state::table::{Prefetch, Span};
 use quorate_state::{Command, Wants};
 
 use super::acl::Ids;
 use super::jute::Reader;
 use super::ops::{Parts, kind, op};
 use super::read::own;
+use super::run::{Run, Task};
 use super::store::{PATH_MAX, table, with_key};
 use super::{Tree, paths, precheck};
 
@@ -33,16 +34,19 @@ impl Tree {
     }
 
     pub(super) fn want_command(&self, command: &Command<'_>, wants: &mut Wants) {
-        let mut change = |path: &[u8]| {
-            [path, paths::split(path).0].into_iter().for_each(|path| self.want_node(path, wants))
-        };
+        let leaves = &mut self.store.tables[table::NODES].prefetch(wants);
+        let mut change =
+            |path: &[u8]| [path, paths::split(path).0].into_iter().for_each(|path| want_node(path, leaves));
         let (payload, record) = (command.payload, Tree::record_of(command.payload).unwrap_or_default());
         let session = match command.envelope.kind {
             kind::CLOSE_SESSION => command.envelope.session,
             kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
             kind::REAP => return change(payload),
             kind if i32::from(kind) == op::MULTI => {
-                return Parts::new(record)
+                // For a later multi in the log this offset is wrong, which only weakens the look-ahead.
+                let done =
+                    if let Some(Run { task: Task::Multi(multi), .. }) = &self.run { multi.done } else { 0 };
+                return Parts::new(record.get(done..).unwrap_or_default())
                     .take(NODES_AHEAD)
                     .filter_map(|part| part.ok()?.path())
                     .for_each(change);
@@ -53,6 +57,7 @@ impl Tree {
     }
 
     pub(super) fn want_query(&self, query: &[u8], wants: &mut Wants) {
+        let leaves = &mut self.store.tables[table::NODES].prefetch(wants);
         let Some((_, rest)) = query.get(8..).and_then(Ids::take) else { return };
         let (code, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
         if matches!(code, Ok(own::PRECHECK))
@@ -72,26 +77,16 @@ impl Tree {
             return Parts::new(record)
                 .take(NODES_AHEAD)
                 .filter_map(|part| part.ok()?.path())
-                .for_each(|path| self.want_node(path, wants));
+                .for_each(|path| want_node(path, leaves));
         }
         let Some(path) = first_path(record) else { return };
-        self.want_node(path, wants);
+        want_node(path, leaves);
         if matches!(code, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)) {
             let [from, end] =
                 [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
             // The listing's first slice is short. A longer one continues on a picture.
             let nodes = &self.store.tables[table::NODES];
-            nodes.want_range(
-                Span { from: &from, end: Some(&end), back: false },
-                2 * nodes.visits(NODES_AHEAD),
-                wants,
-            );
-        }
-    }
-
-    fn want_node(&self, path: &[u8], wants: &mut Wants) {
-        if path.first().is_none_or(|&first| first == b'/') {
-            with_key(path, |key| self.store.tables[table::NODES].want(key, wants));
+            leaves.range(Span { from: &from, end: Some(&end), back: false }, 2 * nodes.visits(NODES_AHEAD));
         }
     }
 
@@ -103,6 +98,12 @@ impl Tree {
     /// The record of a query.
     pub(super) fn record_of_query(query: &[u8]) -> Option<&[u8]> {
         Ids::take(query.get(8..)?)?.1.get(4..)
+    }
+}
+
+fn want_node(path: &[u8], leaves: &mut Prefetch<'_>) {
+    if path.first().is_none_or(|&first| first == b'/') {
+        with_key(path, |key| leaves.key(key));
     }
 }
 

@@ -16,7 +16,7 @@ use crate::machine::LIMITS_LEVEL;
 /// The progress of a multi.
 pub struct Multi {
     /// The number of record bytes already executed. `count` is the number of parts in them.
-    done: usize,
+    pub(super) done: usize,
     count: i32,
     /// The index, error code and path of the part that failed.
     failed: Option<(i32, i32, Vec<u8>)>,
@@ -72,7 +72,8 @@ impl Tree {
             let Ok(Part::Change(change)) = part else { unreachable!("checked when it began") };
             if matches!(change, Change::DeleteTree(..)) {
                 // The last part is never rolled back.
-                multi.pruning.is_limited = is_limited && Parts::new(parts.rest()).next().is_some();
+                multi.pruning.is_last = Parts::new(parts.rest()).next().is_none();
+                multi.pruning.is_limited = is_limited && !multi.pruning.is_last;
             }
             let is_too_much =
                 is_limited && !multi.pruning.has_begun && self.store.work.since(start) > work::MULTI_MAX;

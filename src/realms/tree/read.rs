@@ -11,7 +11,7 @@ use super::acl::{self, Ids, perm};
 use super::jute::{Malformed, Reader, Write, strings};
 use super::keeper::Listing;
 use super::multi::{end, failure, header};
-use super::node::Node;
+use super::node::{Head, Node};
 use super::ops::{Part, Parts, Watched, code, op};
 use super::store::table;
 use super::{Tree, config, paths, session};
@@ -330,6 +330,9 @@ impl Tree {
             place.key.clear();
             let copied = out.len().saturating_sub(before) / BYTES_PER_VISIT;
             *visits = visits.saturating_sub(1 + copied + self.store.work.visits_since(reading));
+            if self.store.tables[table::NODES].should_pause() {
+                *visits = 0;
+            }
         }
         end(out);
         if let Some(part) = place.refused {
@@ -379,24 +382,28 @@ impl Tree {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
-        let told = |node: &Node<'_>, event: u8| match self.allow(node.acl(), perm::READ, ids) {
+        let is_paged = self.store.tables[table::NODES].away() > 0;
+        let heads = is_paged.then(|| self.store.heads([data, exist, child].into_iter().flat_map(strings)));
+        let head =
+            |path| heads.as_ref().map_or_else(|| self.head(path).ok(), |heads| heads.get(path).copied());
+        let told = |node: &Head, event: u8| match self.allow(node.acl, perm::READ, ids) {
             Ok(()) => event,
             Err(_) => event::NONE,
         };
         for path in strings(data) {
-            out.push(match self.store.node(path) {
+            out.push(match head(path) {
                 None => event::DELETED,
-                Some(node) if node.head().mzxid as i64 > since => told(&node, event::DATA_CHANGED),
+                Some(node) if node.mzxid as i64 > since => told(&node, event::DATA_CHANGED),
                 Some(_) => event::NONE,
             });
         }
         for path in strings(exist) {
-            out.push(self.store.node(path).map_or(event::NONE, |node| told(&node, event::CREATED)));
+            out.push(head(path).map_or(event::NONE, |node| told(&node, event::CREATED)));
         }
         for path in strings(child) {
-            out.push(match self.store.node(path) {
+            out.push(match head(path) {
                 None => event::DELETED,
-                Some(node) if node.head().pzxid as i64 > since => told(&node, event::CHILDREN_CHANGED),
+                Some(node) if node.pzxid as i64 > since => told(&node, event::CHILDREN_CHANGED),
                 Some(_) => event::NONE,
             });
         }

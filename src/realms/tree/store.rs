@@ -121,6 +121,17 @@ impl Store {
         with_key(path, |key| self.tables[NODES].get(key)).map(Node::new)
     }
 
+    /// Looks up the metadata of many znodes. It visits them in key order, so it need not keep the leaves that it reads from the disk.
+    pub fn heads<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], Head> {
+        let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
+        paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
+        let head = |path| {
+            view.tables[NODES].trim_loans();
+            Some((path, view.node(path)?.head()))
+        };
+        paths.into_iter().filter_map(head).collect()
+    }
+
     pub fn acl_list(&self, number: u32) -> &[u8] {
         match number {
             OPEN_ACL => acl::OPEN,
@@ -202,6 +213,7 @@ impl Store {
 
     pub fn begin_turn(&mut self) {
         self.left.store(WRITES, Ordering::Relaxed);
+        self.tables[NODES].trim_loans();
     }
 
     pub fn spend(&self, writes: usize) {
@@ -211,7 +223,7 @@ impl Store {
 
     /// Whether the turn's budget is used up.
     pub fn is_tired(&self) -> bool {
-        self.left.load(Ordering::Relaxed) == 0
+        self.left.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
     }
 
     /// Charges a write to the budget and, during a multi, saves the znode's previous record.
@@ -351,9 +363,17 @@ impl Store {
         self.undo = Some(BTreeMap::new());
     }
 
+    /// Stops recording changes, because the multi can no longer fail.
+    pub fn drop_undo(&mut self) {
+        self.undo = None;
+    }
+
     /// Keeps the changes since `begin` or, with `back`, rolls them back. Returns false if it needs another turn.
     pub fn end(&mut self, back: bool) -> bool {
-        let mut undo = self.undo.take().expect("a multi is under way");
+        let Some(mut undo) = self.undo.take() else {
+            assert!(!back, "a multi failed after it had dropped its undo log");
+            return true;
+        };
         while let Some((key, old)) = undo.pop_first() {
             if back {
                 self.spend(1 + old.as_ref().map_or(0, Vec::len) / BYTES_PER_VISIT);
@@ -440,7 +460,8 @@ impl Store {
                 let cost = each(place, key, Node::new(record));
                 place.scanned += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
-                if *visits == 0 {
+                if *visits == 0 || self.tables[NODES].should_pause() {
+                    *visits = 0;
                     key.copy_to(&mut place.key);
                     return false;
                 }

@@ -1,5 +1,6 @@
 //! Tests of the tree's semantics, using encoded client requests.
 
+mod away;
 mod random;
 mod work;
 mod world;

@@ -71,7 +71,7 @@ fn eviction_spares_used_and_changed_leaves_and_leaves_views_as_they_were() {
     let (view, then) = (node.state.tables[0].view(), node.models[0].clone());
     node.put(0, key(5), vec![2; 1_000]);
     node.evict(1);
-    node.state.tables[0].want(&key(7), &mut Vec::new());
+    node.state.tables[0].prefetch(&mut Vec::new()).key(&key(7));
     node.evict(1);
     let table = &node.state.tables[0];
     assert!(table.away() == 998 && !table.is_away(&key(5)) && !table.is_away(&key(7)));
@@ -195,9 +195,11 @@ fn wanted_leaves_need_no_blocking_read_and_counts_need_no_leaves() {
     node.restart();
     let (table, mut wants) = (&node.state.tables[0], Vec::new());
     let all = table.away();
-    [10, 4_000].into_iter().for_each(|n| table.want(&key(n), &mut wants));
-    table.want_range(Span { from: &key(1_000), end: Some(&key(1_300)), back: false }, usize::MAX, &mut wants);
-    table.want_range(Span { from: &key(2_000), end: None, back: false }, 50, &mut wants);
+    [10, 4_000].into_iter().for_each(|n| table.prefetch(&mut wants).key(&key(n)));
+    table
+        .prefetch(&mut wants)
+        .range(Span { from: &key(1_000), end: Some(&key(1_300)), back: false }, usize::MAX);
+    table.prefetch(&mut wants).range(Span { from: &key(2_000), end: None, back: false }, 50);
     node.bring(wants);
     let table = &node.state.tables[0];
     assert_eq!(table.rank(&key(4_000)) - table.rank(&key(10)), 3_990);

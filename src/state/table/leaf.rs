@@ -80,6 +80,14 @@ impl Leaf {
         self.resident().map(|resident| &resident.page)
     }
 
+    /// The approximate size of the page, without a read.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Leaf::Here(resident) => resident.page.len(),
+            Leaf::Away(away) => away.home.len as usize,
+        }
+    }
+
     /// The number of records, without a read.
     pub fn records(&self) -> usize {
         match self {

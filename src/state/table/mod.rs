@@ -48,7 +48,7 @@ use page::{Put, View};
 pub(crate) use paging::Claim;
 use quorate_base::sum::{hash64, hash128_seeded};
 use tray::Tray;
-pub use wants::Span;
+pub use wants::{Prefetch, Span};
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;

@@ -3,7 +3,7 @@
 //! The apply stage brings a leaf in before a command needs it. A reader that still meets an away leaf reads it with a blocking
 //! call, and keeps the page as a *loan*. So no result depends on which leaves are in memory.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use elsa::sync::FrozenMap;
@@ -16,6 +16,10 @@ use super::page::{Key, Page, View};
 use super::{FIRST, Table};
 use crate::checkpoint::{Damaged, Fetch, Home, PartId};
 
+/// The bytes that one turn may read with blocking calls. Each read counts as at least `LOAN_BYTES_MIN`.
+const LOAN_BYTES_MAX: usize = 4 << 20;
+const LOAN_BYTES_MIN: usize = 64 << 10;
+
 #[derive(Default)]
 pub(super) struct Paging {
     pub id: PartId,
@@ -25,6 +29,8 @@ pub(super) struct Paging {
     pub away: u64,
     /// By position in the stream. Each view has loans of its own, which end with the view.
     loans: OnceLock<Box<FrozenMap<u64, Page>>>,
+    /// The bytes of the loans that were not read in advance.
+    loan_bytes: AtomicUsize,
 }
 
 /// What the table has in place of a leaf of the index.
@@ -37,7 +43,7 @@ pub(crate) enum Claim {
 
 impl Paging {
     pub fn new(id: PartId, fetch: Option<Arc<dyn Fetch>>, away: u64) -> Paging {
-        Paging { id, fetch, away, loans: OnceLock::new() }
+        Paging { id, fetch, away, ..Paging::default() }
     }
 
     pub fn for_view(&self) -> Paging {
@@ -56,7 +62,10 @@ impl Paging {
     #[cold]
     fn borrow(&self, away: Away) -> &[u8] {
         let (loans, at) = (self.loans.get_or_init(Box::default), away.home.at);
-        loans.get(&at).unwrap_or_else(|| loans.insert(at, self.read(&[away]).remove(0)))
+        loans.get(&at).unwrap_or_else(|| {
+            self.loan_bytes.fetch_add(LOAN_BYTES_MIN.max(away.home.len as usize), Ordering::Relaxed);
+            loans.insert(at, self.read(&[away]).remove(0))
+        })
     }
 
     /// Reads these leaves in advance, so that adjacent ones share a read.
@@ -120,6 +129,24 @@ impl Table {
     /// Frees the pages that blocking reads have left.
     pub fn return_loans(&mut self) {
         self.tray.paging.loans.take();
+        *self.tray.paging.loan_bytes.get_mut() = 0;
+    }
+
+    /// Whether blocking reads have loaded as much as one turn may. This differs between members. It may decide where a command or
+    /// query pauses, but never its result.
+    #[inline]
+    pub fn should_pause(&self) -> bool {
+        self.tray.paging.loan_bytes.load(Ordering::Relaxed) >= LOAN_BYTES_MAX
+    }
+
+    /// Frees the loans if they would make the next reader pause. Returns true in that case.
+    #[inline]
+    pub fn trim_loans(&mut self) -> bool {
+        let is_full = self.should_pause();
+        if is_full {
+            self.return_loans();
+        }
+        is_full
     }
 
     /// From now on, away leaves are read from this checkpoint.

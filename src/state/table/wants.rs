@@ -13,6 +13,9 @@ const VISITS_AWAY: usize = 32;
 /// The bytes of leaves that one slice of a scan may bring into memory.
 const BYTES_AWAY: usize = 2 << 20;
 
+/// The bytes of leaves that one command or query may name.
+const NAMED_BYTES: usize = 8 << 20;
+
 /// The keys from `from` to `end`, both included.
 #[derive(Clone, Copy)]
 pub struct Span<'a> {
@@ -22,23 +25,48 @@ pub struct Span<'a> {
     pub back: bool,
 }
 
-impl Table {
+/// Names the leaves for one turn of a command or query. All of them must fit in memory at once, so it stops at `NAMED_BYTES`.
+/// A turn that needs more reads them with blocking calls, until `Table::should_pause`.
+pub struct Prefetch<'a> {
+    table: &'a Table,
+    wants: &'a mut Wants,
+    /// Resident leaves count too. Otherwise each repetition would name further ones.
+    bytes: usize,
+}
+
+impl Prefetch<'_> {
     /// Names the leaf of `key`, if it is away. Otherwise marks it as used, which delays its eviction.
-    pub fn want(&self, key: &[u8], wants: &mut Wants) {
-        self.name(self.foreseen(key).map_or_else(|| &self.node_from(key).0[0], |found| found.1), wants);
+    pub fn key(&mut self, key: &[u8]) {
+        let table = self.table;
+        self.name(table.foreseen(key).map_or_else(|| &table.node_from(key).0[0], |found| found.1));
     }
 
-    /// Like `want`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
-    pub fn want_range(&self, span: Span<'_>, records: usize, wants: &mut Wants) -> usize {
-        self.leaves(span, records, |leaf| self.name(leaf, wants))
+    /// Like `key`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
+    pub fn range(&mut self, span: Span<'_>, records: usize) -> usize {
+        self.table.leaves(span, records, |leaf| self.name(leaf))
+    }
+
+    /// Whether it ignores further leaves.
+    pub fn is_full(&self) -> bool {
+        self.bytes >= NAMED_BYTES
     }
 
     #[inline]
-    fn name(&self, leaf: &Leaf, wants: &mut Wants) {
+    fn name(&mut self, leaf: &Leaf) {
+        if self.is_full() {
+            return;
+        }
+        self.bytes += leaf.bytes();
         match leaf {
             Leaf::Here(resident) => resident.is_used.store(true, Ordering::Relaxed),
-            Leaf::Away(away) => wants.push(Want { id: self.tray.paging.id, away: *away }),
+            Leaf::Away(away) => self.wants.push(Want { id: self.table.tray.paging.id, away: *away }),
         }
+    }
+}
+
+impl Table {
+    pub fn prefetch<'a>(&'a self, wants: &'a mut Wants) -> Prefetch<'a> {
+        Prefetch { table: self, wants, bytes: 0 }
     }
 
     #[cfg(test)]
@@ -96,10 +124,7 @@ impl Table {
         if self.away() > 0 {
             self.leaves(span, records, |leaf| {
                 count += if bytes < BYTES_AWAY { leaf.records() } else { 0 };
-                bytes += match leaf {
-                    Leaf::Here(resident) => resident.page.len(),
-                    Leaf::Away(away) => away.home.len as usize,
-                };
+                bytes += leaf.bytes();
             });
         }
         (bytes > BYTES_AWAY).then_some(count.max(2))

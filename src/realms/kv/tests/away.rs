@@ -2,46 +2,18 @@
 
 use std::sync::Arc;
 
-use quorate_state::checkpoint::{self, Bringer, Damaged, Fetch, Hand, Ledger, Note, PartId, Parts, Writing};
-
 use super::*;
+use crate::disk_tests::Stream;
 
-const STRIP: u64 = 4096;
 const KEYS_COUNT: u64 = 6_000;
 const LEASE: u64 = 7;
 /// A scan may look into the leaf behind its end.
 const BLOCKING_MAX: usize = 8;
 
-struct Keys<'a>(&'a mut Kv);
-
-impl Parts for Keys<'_> {
-    fn tables(&self) -> Vec<(PartId, Option<Note>)> {
-        vec![([0, 0], Some(|_, _| None))]
-    }
-    fn table(&mut self, _: PartId) -> &mut Table {
-        &mut self.0.store.tables[KEYS]
-    }
-    fn trails(&self) -> Vec<(PartId, &Trail)> {
-        Vec::new()
-    }
-    fn is_busy(&self) -> bool {
-        false
-    }
-}
-
-struct Stream(Vec<u8>);
-
-impl Fetch for Stream {
-    fn read(&self, at: u64, len: usize) -> Vec<u8> {
-        self.0[at as usize..][..len].to_vec()
-    }
-    fn give_up(&self, _: &Damaged) {}
-}
-
 /// A realm with one key in each leaf, and all of these leaves on disk.
 struct Started {
     kv: Kv,
-    stream: Arc<dyn Fetch>,
+    stream: Arc<Stream>,
 }
 
 fn key(n: u64) -> Vec<u8> {
@@ -53,7 +25,7 @@ impl Started {
         Started::with(KEYS_COUNT, 1_100)
     }
 
-    fn with(count: u64, bytes: usize) -> Started {
+    fn resident(count: u64, bytes: usize) -> Kv {
         let mut kv = Kv::new();
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
         let put =
@@ -61,18 +33,12 @@ impl Started {
         for op in [grant].into_iter().chain((0..count).map(put)) {
             apply_kind(&mut kv, WRITE, &op.encode(), &mut Effects::default());
         }
-        let (mut keys, mut ledger) = (Keys(&mut kv), Ledger::new(STRIP));
-        let (mut writing, mut stream) = (Writing::begin(&mut ledger, &mut keys, 1, u64::MAX), Vec::new());
-        loop {
-            match writing.step(&mut ledger, &mut keys) {
-                checkpoint::Step::Strip(_, block) => stream.extend_from_slice(&block),
-                checkpoint::Step::Done { .. } => break writing.commit(&mut ledger),
-                _ => {}
-            }
-        }
-        let (stream, mut hand) = (Arc::new(Stream(stream)) as Arc<dyn Fetch>, Hand::default());
-        ledger.shelve(&mut keys, &stream);
-        (0..2).for_each(|_| while !ledger.evict(&mut hand, &mut keys) {});
+        kv
+    }
+
+    fn with(count: u64, bytes: usize) -> Started {
+        let mut kv = Started::resident(count, bytes);
+        let stream = Stream::evict(&mut kv.store.tables[KEYS]);
         assert_eq!(kv.store.tables[KEYS].away(), count);
         Started { kv, stream }
     }
@@ -81,10 +47,7 @@ impl Started {
     fn turn<R>(&mut self, what: &str, name: impl Fn(&Kv, &mut Wants), run: impl FnOnce(&mut Kv) -> R) -> R {
         let mut wants = Wants::new();
         name(&self.kv, &mut wants);
-        for want in wants {
-            let bytes = self.stream.read(want.at(), want.away.home.len as usize);
-            Bringer::default().bring(&mut Keys(&mut self.kv), want, want.at(), &bytes).unwrap();
-        }
+        self.stream.bring(&mut self.kv.store.tables[KEYS], wants);
         self.kv.store.tables[KEYS].return_loans();
         let result = run(&mut self.kv);
         let blocking = self.kv.store.tables[KEYS].loans();
@@ -196,4 +159,60 @@ fn a_denied_write_names_no_leaves() {
     let (envelope, mut wants) = (Envelope { kind: WRITE, ..Envelope::default() }, Wants::new());
     kv.wants(&Command { envelope, payload: &payload }, &mut wants);
     assert!(wants.is_empty());
+}
+
+/// Applies `op` to evicted and to resident records, and compares the results. `names`: the leaves are brought in before each turn.
+fn compare_with_resident(count: u64, bytes: usize, op: &Op, names: bool) {
+    let Started { kv, stream } = Started::with(count, bytes);
+    let (payload, envelope) = (op.clone().encode(), Envelope { kind: WRITE, ..Envelope::default() });
+    let command = Command { envelope, payload: &payload };
+    let at = Stamp { level: crate::machine::LIMITS_LEVEL, ..Stamp::default() };
+    let results = [kv, Started::resident(count, bytes)].map(|mut kv| {
+        let (mut effects, mut flow) = (Effects::of(true), Flow::Again);
+        while flow == Flow::Again {
+            let mut wants = Wants::new();
+            if names {
+                kv.wants(&command, &mut wants);
+            }
+            stream.bring(&mut kv.store.tables[KEYS], wants);
+            flow = kv.apply(&at, &command, &mut effects);
+            stream.end_turn();
+        }
+        (effects.reply, kv.store.tables[KEYS].digest(), kv.store.trail.digest())
+    });
+    assert!(results[0] == results[1], "{op:?}");
+}
+
+fn flat_txn(compares: Vec<Compare>, then: Vec<Step>) -> Op {
+    Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] })
+}
+
+fn exists(key: Vec<u8>, end: Vec<u8>) -> Compare {
+    Compare { key, end, must_be: Must::Greater, target: Target::Version(0) }
+}
+
+#[test]
+fn a_turn_of_a_write_reads_few_large_records() {
+    let read = |key, end| Step::Range(Range { key, end, flags: flag::KEYS_ONLY, ..Range::default() });
+    let keep = |n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() });
+    for op in [
+        Op::Delete(Delete { key: key(0), end: vec![0], flags: 0 }),
+        flat_txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
+        flat_txn(
+            (0..20).map(|n| exists(key(n), vec![])).collect(),
+            (0..20).map(|n| read(key(n), vec![])).collect(),
+        ),
+        flat_txn(vec![], (0..20).map(keep).collect()),
+    ] {
+        compare_with_resident(20, 1 << 20, &op, true);
+    }
+}
+
+#[test]
+fn pauses_for_the_disk_do_not_change_the_result_of_a_write() {
+    let most = (VISITS + ops::TXN_STEPS_MAX) as u64;
+    let at_limit = [most, most + 1].map(|end| flat_txn(vec![exists(key(0), key(end))], vec![]));
+    for op in (0..12).map(|seed| op(&mut Rng::new(seed))).chain(at_limit) {
+        compare_with_resident(most + 10, 1_100, &op, false);
+    }
 }

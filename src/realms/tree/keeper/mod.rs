@@ -72,6 +72,8 @@ pub(super) fn expect_stat(found: &Stat, wanted: &Stat) -> Result<(), i32> {
 pub struct Pruning {
     /// A later part of a multi may roll the deletion back, so it must not exceed `work::MULTI_MAX`.
     pub(super) is_limited: bool,
+    /// The deletion is the last part of a multi.
+    pub(super) is_last: bool,
     pub(super) has_begun: bool,
     /// `bytes` is the work that the deletion of the scanned znodes would take.
     scan: Resume,
@@ -114,6 +116,9 @@ impl Tree {
                 return Ok(None);
             }
             pruning.is_approved = true;
+            if pruning.is_last {
+                self.store.drop_undo();
+            }
             self.store.work.add(pruning.scan.count * work::REMOVAL);
         }
         while !self.store.is_tired() {

@@ -19,6 +19,8 @@ pub struct World {
     pub origin: Origin,
     pub ids: OwnIds,
     pub events: Vec<String>,
+    /// Set if the znodes were evicted.
+    pub disk: Option<std::sync::Arc<crate::disk_tests::Stream>>,
 }
 
 /// The error code and the body.
@@ -34,8 +36,15 @@ impl World {
         let at = Stamp { index: Index(1), wall_ms: 1_700_000_000_000, ticks: Nanos(0), ..Stamp::default() };
         let mut ids = OwnIds::default();
         assert!(ids.add(Scheme::Ip, b"127.0.0.1"));
-        let mut world =
-            World { tree: Tree::new(), at, session: 0, origin: origin(1), ids, events: Vec::new() };
+        let mut world = World {
+            tree: Tree::new(),
+            at,
+            session: 0,
+            origin: origin(1),
+            ids,
+            events: Vec::new(),
+            disk: None,
+        };
         world.session = world.open();
         world
     }
@@ -65,7 +74,16 @@ impl World {
         };
         let mut effects = Effects::of(true);
         let command = Command { envelope, payload };
-        while self.tree.apply(&self.at, &command, &mut effects) == Flow::Again {}
+        let mut flow = Flow::Again;
+        while flow == Flow::Again {
+            if let Some(disk) = &self.disk {
+                let mut wants = Vec::new();
+                self.tree.wants(&command, &mut wants);
+                disk.bring(&mut self.tree.tables_mut()[crate::tree::NODES], wants);
+            }
+            flow = self.tree.apply(&self.at, &command, &mut effects);
+            self.disk.iter().for_each(|disk| disk.end_turn());
+        }
         if !effects.changes.is_empty() {
             for change in changes::all(&effects.changes).1 {
                 self.events.push(match change {
