@@ -2,6 +2,8 @@
 
 #[path = "tls/closed.rs"]
 mod closed;
+#[path = "tls/memory.rs"]
+mod memory;
 #[path = "tls/renewed.rs"]
 mod renewed;
 #[allow(dead_code, reason = "each binary of tests uses its part")]

@@ -144,6 +144,10 @@ pub trait Net {
     }
     /// Notes that the client has shown valid credentials. A full connection table evicts other clients first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
+    /// The memory of the connection's TLS session, without a send in flight, or 0. An empty `Bytes` event reports that it has grown.
+    fn tls_bytes(&self, _conn: ConnId) -> usize {
+        0
+    }
     /// Connects; the answer is `Dialled` or `DialFailed`.
     fn dial(&mut self, token: u64, to: SocketAddr);
     /// Sends all of them at once, from the address of this listener. Datagrams for which the network has no room are lost.

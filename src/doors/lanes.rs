@@ -96,6 +96,12 @@ macro_rules! lanes {
                 }
             }
 
+            pub fn holds(&mut self, session: &mut AnySession, pictures: &quorate_door::Revoked) -> bool {
+                match session {
+                    $(AnySession::$Door(session) => its(&mut self.$name).holds(session, pictures),)*
+                }
+            }
+
             pub fn on_alarm(&mut self, session: &mut AnySession, cx: &mut Cx<'_>) {
                 match session {
                     $(AnySession::$Door(session) => its(&mut self.$name).on_alarm(session, cx),)*

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, Ended, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{ANYBODY, Block, ConnId, Identity, Nanos, sum};
+use quorate_doors::{Budget, Charge};
 use quorate_observe::{Act, Audit, LoopCounters, Throttle};
 use quorate_pipeline::station::{Ports, Station};
 use quorate_pipeline::strangers::Strangers;
@@ -21,6 +22,13 @@ use crate::{door_name, memory};
 /// The time limit of a handshake, and of sending the last bytes. Both have the same limit, so that they fall due in order.
 const HANDSHAKE: Nanos = Nanos(5_000_000_000);
 
+/// An estimate for an idle session: its keys, its smallest input buffer, and a spare output buffer.
+const SESSION_BYTES: usize = 12 << 10;
+/// The largest output buffer that a client's connection keeps between sends.
+const SPARE_MAX: usize = 2 << 10;
+/// The most input that rustls buffers.
+const INPUT_MAX: usize = 64 << 10;
+
 /// A station with TLS, if there are keys.
 pub struct Guard<S> {
     station: S,
@@ -28,13 +36,30 @@ pub struct Guard<S> {
 }
 
 impl<S> Guard<S> {
-    pub fn new(station: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>) -> Guard<S> {
+    pub fn new(
+        station: S,
+        keys: Option<Arc<KeyRing>>,
+        counters: Arc<LoopCounters>,
+        budget: Budget,
+    ) -> Guard<S> {
         let tls = keys.map(|keys| {
             let (links, plain) = (Vec::new(), Vec::new());
             let (strangers, throttle) = (Strangers::default(), Throttle::default());
             let (due, audit) = (VecDeque::new(), Audit::default());
             let edition = keys.edition();
-            Box::new(Tls { keys, edition, counters, links, due, strangers, throttle, plain, audit })
+            Box::new(Tls {
+                keys,
+                edition,
+                counters,
+                links,
+                due,
+                strangers,
+                throttle,
+                plain,
+                audit,
+                budget,
+                examined: 0,
+            })
         });
         Guard { station, tls }
     }
@@ -60,6 +85,10 @@ struct Tls {
     /// Decrypted bytes, on their way to the station.
     plain: Vec<u8>,
     audit: Audit,
+    /// The memory for clients that the station does not know, and so cannot count.
+    budget: Budget,
+    /// So many entries at the front of `due` have no charge that `Guard::charge` could free.
+    examined: usize,
 }
 
 /// One connection.
@@ -76,6 +105,11 @@ struct TlsConn {
     sending: bool,
     /// The buffer that is not being sent.
     spare: Vec<u8>,
+    /// The bytes received since the last plaintext, and their maximum. rustls does not tell the size of its input buffer.
+    incomplete: usize,
+    incomplete_max: usize,
+    /// Set for a client that is not `Open`.
+    charge: Option<Charge>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +150,7 @@ impl<S: Station> Guard<S> {
         while !bytes.is_empty() {
             let Some(tls) = self.tls.as_deref_mut() else { return };
             let Some(link) = find(&mut tls.links, conn) else { return };
+            let offered = bytes.len();
             let taken = link.session.read_tls(&mut bytes).map_err(|_| None);
             if matches!(taken, Ok(0)) {
                 // The session takes nothing after close_notify, so this loop would never end.
@@ -126,17 +161,39 @@ impl<S: Station> Guard<S> {
                 let why = why.map_or("the TLS receive buffer is full".into(), |why| tls::words(&why));
                 return self.fail(now, conn, &why, ports);
             }
+            let has_plaintext = read.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
+            link.incomplete = if has_plaintext { 0 } else { link.incomplete + offered - bytes.len() };
+            let has_grown = link.incomplete > link.incomplete_max && !link.is_peer;
+            link.incomplete_max = link.incomplete_max.max(link.incomplete);
+            let stage = link.stage;
             let greeted = link.stage.is_early() && !link.session.is_handshaking();
             link.flush(ports);
             if greeted {
                 let is_proven = !link.is_peer || tls.keys.now().trust.is_some();
                 let by = tls::identity(link.session.peer_certificates().filter(|_| is_proven));
-                let stage = std::mem::replace(&mut link.stage, Stage::Open);
+                (link.stage, link.charge, link.incomplete) = (Stage::Open, None, 0);
                 tls.strangers.forget(conn);
                 tls.counters.handshakes.add(1);
                 self.greet(now, conn, stage, by, ports);
+            } else if has_grown && stage == Stage::Open {
+                self.tell(now, NetEvent::Bytes { conn, bytes: &[] }, ports);
+            } else if has_grown {
+                self.charge(now, conn, ports);
             }
             self.hand_over(now, conn, ports);
+        }
+    }
+
+    /// Charges a client's session to the budget. Closes the oldest such sessions of this loop until it fits.
+    fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
+        while let Some(tls) = self.tls.as_deref_mut()
+            && find(&mut tls.links, conn).is_some_and(|link| !link.charge_to(&tls.budget))
+        {
+            let oldest = tls.due.iter().skip(tls.examined).map(|(_, conn)| *conn).find(|conn| {
+                tls.examined += 1;
+                find(&mut tls.links, *conn).is_some_and(|link| link.charge.is_some())
+            });
+            self.fail(now, oldest.unwrap_or(conn), "handshakes have used up their part of --memory", ports);
         }
     }
 
@@ -209,7 +266,10 @@ impl<S: Station> Guard<S> {
     fn on_cipher_sent<P: Ports>(&mut self, now: Nanos, conn: ConnId, buffer: Vec<u8>, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(link) = find(&mut tls.links, conn) else { return };
-        (link.spare, link.sending) = (buffer, false);
+        link.sending = false;
+        if link.is_peer || buffer.capacity() <= SPARE_MAX {
+            link.spare = buffer;
+        }
         let lent = if std::mem::take(&mut link.carries) { link.lent.take() } else { None };
         link.flush(ports);
         if link.stage == Stage::Closing && !link.sending {
@@ -264,6 +324,7 @@ impl<S: Station> Guard<S> {
                 return at;
             }
             tls.due.pop_front();
+            tls.examined = tls.examined.saturating_sub(1);
             if find(&mut tls.links, conn).is_some_and(|link| link.stage != Stage::Open) {
                 self.fail(now, conn, "the handshake timed out", ports);
             }
@@ -288,6 +349,7 @@ impl<S: Station> Station for Guard<S> {
                         if let Some(oldest) = oldest {
                             self.fail(now, oldest, "too many handshakes are pending", ports);
                         }
+                        self.charge(now, conn, ports);
                     }
                     Err(_) => ports.close(conn), // Not expected: the configuration was tested at the start.
                 },
@@ -365,7 +427,19 @@ impl Tls {
         }
         let is_peer = matches!(stage, Stage::Dialled { .. } | Stage::Accepted { at: Listener::PEERS, .. });
         let (lent, spare) = (None, Vec::new());
-        let link = TlsConn { conn, session, stage, is_peer, lent, carries: false, sending: false, spare };
+        let link = TlsConn {
+            conn,
+            session,
+            stage,
+            is_peer,
+            lent,
+            carries: false,
+            sending: false,
+            spare,
+            incomplete: 0,
+            incomplete_max: 0,
+            charge: None,
+        };
         self.links[slot] = Some(Box::new(link));
         self.due.push_back((now.plus(HANDSHAKE), conn));
     }
@@ -382,6 +456,17 @@ impl Stage {
 }
 
 impl TlsConn {
+    /// The input buffer grows by doubling.
+    fn memory(&self) -> usize {
+        SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_max)
+    }
+
+    /// Returns false if the budget has no room for this session and its output. Peers have limits of their own.
+    fn charge_to(&mut self, budget: &Budget) -> bool {
+        let bytes = self.memory() + self.lent.as_ref().map_or(0, |lent| lent.capacity() + lent.len());
+        self.is_peer || self.charge.get_or_insert_with(|| budget.charge()).grow_to(bytes)
+    }
+
     /// Sends the session's output, if no send is under way.
     fn flush(&mut self, net: &mut impl Net) {
         if self.sending || !self.session.wants_write() && self.lent.is_none() {
@@ -389,6 +474,8 @@ impl TlsConn {
         }
         let mut out = std::mem::take(&mut self.spare);
         out.clear();
+        // Each record of up to 16 KiB adds a header and a tag.
+        out.reserve_exact(self.lent.as_ref().map_or(0, |lent| lent.len() + lent.len() / 512 + 64));
         while self.session.wants_write() {
             self.session.write_tls(&mut out).expect("memory takes all");
         }
@@ -405,6 +492,11 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         link.session.writer().write_all(&buffer).expect("a session without a limit takes all");
         link.lent = Some(buffer);
         link.flush(self.ports);
+    }
+
+    fn tls_bytes(&self, conn: ConnId) -> usize {
+        let link = self.tls.as_deref().and_then(|tls| tls.links.get(conn.slot as usize)?.as_deref());
+        link.filter(|link| link.conn == conn).map_or(0, TlsConn::memory)
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -433,7 +525,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         let Some(link) = find(&mut tls.links, conn) else { return self.ports.close(conn) };
         link.session.send_close_notify();
         link.flush(self.ports);
-        if link.sending {
+        if link.sending && link.charge_to(&tls.budget) {
             // Closed once the output is sent, or at the time limit.
             link.stage = Stage::Closing;
             self.ports.pause(conn, false);

@@ -123,12 +123,15 @@ pub fn serve_with(
         }
         None => None,
     };
-    let host =
-        Host { exchange: mover.as_ref().map(|mover| mover.exchange.clone()), ..start::host(edge_count) };
+    let account = Arc::new(Account::new(tuning.client_bytes, edge_count));
+    let host = Host {
+        exchange: mover.as_ref().map(|mover| mover.exchange.clone()),
+        forwarded: account.forwarded.clone(),
+        ..start::host(edge_count)
+    };
     let local = config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let doors =
         Servers::open(&config.doors, &Vec::from_iter(config.listen.iter().copied().chain(local)), &host)?;
-    let account = Arc::new(Account::new(tuning.client_bytes, edge_count));
     let mut pages = vec![sources::of_process(), sources::of_account(account.clone())];
     let (mut edge_counters, mut waited, mut rosters) = (Vec::new(), Vec::new(), Vec::new());
     let mut edges = Vec::new();
@@ -224,9 +227,9 @@ pub fn serve_with(
         let judge = |guard: Guard<LoopStages>| {
             guard.into_station().halted().map_or(Ok(()), |why| Err(why.to_owned()))
         };
-        let (keys, counters) = (keys.clone(), setup.counters.clone());
+        let (keys, counters, budget) = (keys.clone(), setup.counters.clone(), account.handshakes.clone());
         threads
-            .spawn(place, setup, move || Guard::new(share, keys, counters), judge)
+            .spawn(place, setup, move || Guard::new(share, keys, counters, budget), judge)
             .map_err(StartError::Thread)?;
     }
     threads.wait().map_err(StartError::Ended)?;

@@ -192,6 +192,7 @@ pub fn host(lanes: usize) -> Host {
         probe: probes::start,
         read,
         exchange: None,
+        forwarded: Default::default(),
     }
 }
 

@@ -14,6 +14,8 @@ pub type LinkId = u64;
 
 /// A connection with this much unprocessed input is not read.
 const UNREAD_MAX: usize = 8 << 20;
+/// The bytes of incomplete responses to writes on one connection. Beyond that, the call with the largest one fails.
+const RESULTS_MAX: usize = 16 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
 const SILENCE_MAX: Nanos = ms(2500);
 
@@ -52,6 +54,8 @@ impl From<Failure> for String {
 
 #[derive(Default)]
 struct Input {
+    /// The call is a write, so a client may have chosen the size of its response.
+    is_write: bool,
     messages: VecDeque<Vec<u8>>,
     bytes: usize,
     end: Option<Result<(), Failure>>,
@@ -92,6 +96,22 @@ pub struct Call {
     stream: u32,
     pub url: Rc<str>,
     input: Rc<RefCell<Input>>,
+}
+
+impl Link {
+    /// Enforces `RESULTS_MAX`.
+    fn cancel_largest_write(&mut self) -> Option<Heard> {
+        const RESOURCE_EXHAUSTED: u8 = 8;
+        let grpc = self.grpc.as_mut()?;
+        let writes = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
+        let sizes = writes.map(|(stream, _)| (grpc.buffered(*stream), *stream));
+        if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= RESULTS_MAX {
+            return None;
+        }
+        let (_, stream) = sizes.max()?;
+        grpc.cancel(&mut self.out, stream);
+        Some(Heard::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for relays".into()))
+    }
 }
 
 impl Links {
@@ -147,7 +167,10 @@ impl Links {
         grpc.needs_leader = true;
         let stream = grpc.begin(out, asked.path);
         grpc.send(out, stream, asked.messages, !asked.path.ends_with("/Watch")); // A watch ends with its request stream.
-        this.attach(links, id, stream)
+        let call = this.attach(links, id, stream);
+        call.input.borrow_mut().is_write =
+            ["/Put", "/Txn", "/DeleteRange"].iter().any(|name| asked.path.ends_with(name));
+        call
     }
 
     /// Requests a page over HTTP/1.1. The messages are pieces of the response, and the call fails when the server closes.
@@ -173,10 +196,11 @@ impl Links {
             Some(grpc) => grpc.hear(bytes, &mut link.out),
             None => Ok(vec![Heard::Message(0, bytes.to_vec())]),
         };
-        let heard = match heard {
+        let mut heard = match heard {
             Ok(heard) => heard,
             Err(why) => return self.close(id, &why),
         };
+        heard.extend(link.cancel_largest_write());
         for heard in heard {
             match heard {
                 Heard::Ready => link.is_ready = true,
@@ -271,5 +295,28 @@ impl Drop for Call {
             Some(_) => links.close(self.link, ""),
             None => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_wire::http2::{frame, put_head};
+
+    use super::*;
+
+    #[test]
+    fn a_huge_response_to_a_write_fails_only_its_own_call() {
+        let servers = vec![("old".into(), "old".into(), None)];
+        let links =
+            Rc::new(RefCell::new(Links { servers, all: BTreeMap::new(), last: 0, requests: Vec::new() }));
+        let asked =
+            Asked { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
+        let [huge, other] = [(); 2].map(|()| Links::begin(&links, Nanos(0), 0, &asked));
+        let mut data = Vec::new();
+        put_head(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge.stream);
+        data.extend([0x7f; frame::SIZE_MAX]);
+        (0..=RESULTS_MAX / frame::SIZE_MAX)
+            .for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
+        assert!(matches!((huge.result(), other.result()), (Some(Err(_)), None)));
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::utils::CachePadded;
-use quorate_doors::{Bounds, Usage};
+use quorate_doors::{Bounds, Budget, Usage};
 use quorate_observe::Counter;
 
 /// The limit in tests and simulations. A server with `--memory 256M` has the same.
@@ -19,13 +19,22 @@ const OF_CONNECTIONS: usize = 4;
 #[derive(Debug)]
 pub struct Account {
     limit: usize,
+    /// Requests that a move relays, and responses from other datacenters.
+    pub forwarded: Budget,
+    /// The TLS sessions of clients that no edge knows: during the handshake, and after the edge has closed them.
+    pub handshakes: Budget,
     /// Each edge lane publishes its bytes once per turn.
     lanes: Vec<CachePadded<[Counter; HOLDERS.len()]>>,
 }
 
 impl Account {
     pub fn new(limit: usize, lanes: usize) -> Account {
-        Account { limit, lanes: (0..lanes.max(1)).map(|_| CachePadded::default()).collect() }
+        Account {
+            limit,
+            forwarded: Budget::new(limit / 4),
+            handshakes: Budget::new(limit / 8),
+            lanes: (0..lanes.max(1)).map(|_| CachePadded::default()).collect(),
+        }
     }
 
     pub fn limit(&self) -> usize {
@@ -35,7 +44,12 @@ impl Account {
     /// The bytes of each holder.
     pub fn holders(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let sum = |at: usize| self.lanes.iter().map(|lane| lane[at].read()).sum();
-        HOLDERS.into_iter().enumerate().map(move |(at, name)| (name, sum(at)))
+        let budgets = [("forwarded", &self.forwarded), ("handshakes", &self.handshakes)];
+        HOLDERS
+            .into_iter()
+            .enumerate()
+            .map(move |(at, name)| (name, sum(at)))
+            .chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
     }
 
     /// Writes, reads, replies and spare buffers each have a sixteenth of the limit. This is one lane's part of it.
@@ -55,9 +69,9 @@ impl Account {
         }
     }
 
-    /// What the connections of a lane may always hold. Together they have three quarters of the limit.
+    /// What the connections of a lane may always hold. All lanes and the two budgets share three quarters of the limit.
     pub(crate) fn share(&self) -> usize {
-        self.limit / 4 * 3 / self.lanes.len()
+        (self.limit / 4 * 3 - self.forwarded.used() - self.handshakes.used()) / self.lanes.len()
     }
 
     /// What the connections of a lane may hold now: their share, and all that the other lanes do not use.

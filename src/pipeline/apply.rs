@@ -6,6 +6,7 @@ mod checkpoints;
 mod images;
 mod inspect;
 mod paging;
+mod pictures;
 pub mod reads;
 mod transfers;
 
@@ -263,6 +264,7 @@ impl Apply {
         self.announce_jump();
         let (mut due_at, was_open, was_at) = (Nanos::MAX, self.is_open(), (self.applied, self.at.offset));
         if self.serves() {
+            self.revoke_pictures();
             self.begin_reads();
             // Reads that were sent before a write arrive before it, and must not see it, nor a half-applied command.
             if self.machine.is_torn() {

@@ -307,6 +307,7 @@ impl Edge {
                 tags.into_iter().for_each(|tag| self.answer(tag, Answer::Unconfirmed));
             }
             EdgeOut::Changed { tag, verdict } => self.answer(tag, Answer::Changed(verdict)),
+            EdgeOut::Revoked(pictures) => self.connections.memory.revoked = Some(pictures),
             EdgeOut::Gone(ids) => {
                 for (realm, id) in ids {
                     if let Some(realm) = RealmId::from_byte(realm) {

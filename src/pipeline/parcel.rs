@@ -73,6 +73,8 @@ pub enum EdgeOut {
     ReadsFailed(Vec<u64>),
     /// Sessions or leases that were named in `Touches` but no longer exist: (realm, id).
     Gone(Vec<(u8, u64)>),
+    /// Memory is short, and these pictures keep too much of it.
+    Revoked(Arc<quorate_doors::Revoked>),
     /// The result of a client's `Change`.
     Changed {
         tag: u64,

@@ -154,6 +154,11 @@ impl Grpc {
         });
     }
 
+    /// The received bytes of a call's incomplete message.
+    pub fn buffered(&self, stream: u32) -> usize {
+        self.calls.get(&stream).map_or(0, |call| call.input.len())
+    }
+
     /// Cancels a call, unless it has ended.
     pub fn cancel(&mut self, out: &mut Vec<u8>, stream: u32) {
         if self.calls.remove(&stream).is_some() {

@@ -252,6 +252,18 @@ pub fn write(schema: &Message, message: &[u8]) -> String {
     out
 }
 
+/// Appends bytes as a quoted string in base64. It encodes through a small buffer, so the output needs no zeros first.
+pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
+    let mut buffer = [0; 1024];
+    out.reserve(bytes.len().div_ceil(3) * 4 + 2);
+    out.push(b'"');
+    for chunk in bytes.chunks(buffer.len() / 4 * 3) {
+        let length = base64::engine::general_purpose::STANDARD.encode_slice(chunk, &mut buffer);
+        out.extend_from_slice(&buffer[..length.expect("a chunk fits the buffer")]);
+    }
+    out.push(b'"');
+}
+
 fn write_object(schema: &Message, message: &[u8], out: &mut String) {
     out.push('{');
     for field in schema.0 {
@@ -407,6 +419,18 @@ mod tests {
         ] {
             let said = read(&OUTER, &value, &mut Vec::new()).unwrap_err().0;
             assert!(said.contains(word), "{said}");
+        }
+    }
+
+    #[test]
+    fn base64_has_no_padding_between_chunks() {
+        for length in [0, 1, 767, 768, 769, 5000] {
+            let (bytes, mut out) = (Vec::from_iter((0..length).map(|n| n as u8)), Vec::new());
+            put_base64(&mut out, &bytes);
+            assert_eq!(
+                out,
+                format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes()
+            );
         }
     }
 }

@@ -139,6 +139,15 @@ pub fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     put(out, op::TEXT, text);
 }
 
+/// Writes one part of a text message.
+pub fn put_fragment(out: &mut Vec<u8>, text: &[u8], is_first: bool, is_last: bool) {
+    let start = out.len();
+    put(out, if is_first { op::TEXT } else { op::MORE }, text);
+    if !is_last {
+        out[start] &= !FIN;
+    }
+}
+
 pub fn put_close(out: &mut Vec<u8>, code: u16, why: &[u8]) {
     put(out, op::CLOSE, &[&code.to_be_bytes(), why].concat());
 }

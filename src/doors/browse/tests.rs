@@ -234,3 +234,22 @@ fn passwords_and_tokens_are_never_shown() {
         assert!(!shown.contains("OF-A"), "{page}: {shown}");
     }
 }
+
+#[test]
+fn a_page_shortens_the_checks_of_an_instance() {
+    let (mut machine, mut payload, output) = (Machine::new(), vec![0], "x".repeat(1000));
+    apply(&mut machine, RealmId::Core, core::RAISE, &catalog::LEVEL.to_le_bytes());
+    By::write(None, &mut payload);
+    Entry::Node(Verb::Set, records::Node { name: "n", address: "10.0.0.1", ..Default::default() })
+        .write(&mut payload);
+    let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
+    Entry::Service(Verb::Set, "n", service).write(&mut payload);
+    for id in (0..50).map(|nth| nth.to_string()) {
+        let check = records::Check { id: &id, status: "passing", output: &output, ..Default::default() };
+        Entry::Check(Verb::Set, "n", check).write(&mut payload);
+    }
+    apply(&mut machine, RealmId::Catalog, WRITE, &payload);
+    let page = shown(&Browser::default(), &machine, "service", "at=web");
+    let checks = page["rows"][0]["checks"].as_array().unwrap();
+    assert_eq!((checks.len(), checks[0]["output"].as_str()), (32, Some(&output[..256])));
+}

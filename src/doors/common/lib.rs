@@ -22,12 +22,14 @@
 //!   memory. A door needs no limit of its own for that.
 
 mod addresses;
+mod budget;
 pub mod exchange;
 pub mod jwt;
 mod link;
 mod pending;
 mod precheck;
 pub mod probe;
+mod revoked;
 pub mod secret;
 mod server;
 mod standing;
@@ -39,6 +41,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use addresses::Addresses;
+pub use budget::{Budget, Charge};
 pub use link::Link;
 pub use pending::{Bounds, Cx, PendingRequests, ReadItem, Taken, Write};
 pub use pending::{NOBODY, Queries, Who};
@@ -48,6 +51,7 @@ use quorate_realms::catalog;
 use quorate_realms::kv::Picture;
 use quorate_realms::tree;
 use quorate_state::RealmId;
+pub use revoked::{AnyPicture, Revoked};
 pub use server::{Counted, Host, NodeKeys, Page, Places, Seen, Server, Totals, Traffic, Worker};
 pub use standing::{Pulse, Standing};
 pub use usage::Usage;
@@ -244,6 +248,12 @@ pub trait Door {
     /// The memory that the session and the door's tables hold for this connection. The edge adds its own buffers. It asks in each
     /// turn in which it has called the session, so this must not visit all requests or watches.
     fn usage(&self, session: &mut Self::Session, conn: ConnId) -> Usage;
+
+    /// Whether the session holds one of these pictures. A door whose sessions keep pictures must implement this.
+    fn holds(&self, session: &mut Self::Session, pictures: &Revoked) -> bool {
+        let _ = (session, pictures);
+        false
+    }
 
     /// Describes a connection for the admin pages.
     fn client(&self, session: &Self::Session, conn: ConnId) -> Client {

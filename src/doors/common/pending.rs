@@ -307,6 +307,11 @@ impl<'a> Cx<'a> {
         self.pending.spent += bytes;
     }
 
+    /// Whether this call has charged a whole turn's work. The session should then wait as if it had no permit.
+    pub fn has_spent_turn(&self) -> bool {
+        self.pending.spent >= quorate_base::work::TURN
+    }
+
     /// Closes another connection of this lane, at the end of the turn.
     pub fn evict(&mut self, conn: ConnId, why: &'static str) {
         self.pending.evicted.push((conn, why));

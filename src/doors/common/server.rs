@@ -121,6 +121,8 @@ pub struct Host {
     pub read: fn(&Path) -> Result<Vec<u8>, String>,
     /// The way to the node's mover, if it is configured for a move.
     pub exchange: Option<Arc<Exchange>>,
+    /// The memory for requests that other systems answer.
+    pub forwarded: crate::Budget,
 }
 
 /// One view of the node, for all doors.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use quorate_base::Nanos;
 use quorate_base::sum::hash64;
 use quorate_door::probe::{Event, Place, Probe, Reach, Step, Talk, Tls};
+use quorate_door::{Budget, Charge};
 use quorate_wire::http1::{put_body, put_header};
 use quorate_wire::response::{Body, HEADERS_MAX, take_head};
 use serde_json::Value;
@@ -24,12 +25,17 @@ const STEP: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls of one door that run at once.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
+/// The memory for each byte of a response while it is parsed. The value for JSON is an estimate.
+const COPIES: usize = 2;
+const JSON_COPIES: usize = 16;
 
 #[derive(Clone, Debug)]
 pub struct Datacenters {
     pub own: String,
     others: Vec<Arc<Other>>,
     pub probe: Option<fn(Probe)>,
+    /// The memory for responses. A call fails if its response does not fit.
+    pub budget: Budget,
     running: Pool<CALLS_MAX>,
 }
 
@@ -43,7 +49,13 @@ struct Other {
 
 impl Default for Datacenters {
     fn default() -> Datacenters {
-        Datacenters { own: DEFAULT.into(), others: Vec::new(), probe: None, running: Pool::default() }
+        Datacenters {
+            own: DEFAULT.into(),
+            others: Vec::new(),
+            probe: None,
+            budget: Budget::default(),
+            running: Pool::default(),
+        }
     }
 }
 
@@ -94,6 +106,7 @@ pub struct Answer {
     pub headers: Vec<u8>,
     pub body: Vec<u8>,
     pub json: Value,
+    _charge: Charge,
 }
 
 /// The caller's side of running calls. Dropping it cancels them.
@@ -161,8 +174,16 @@ impl Datacenters {
         let accounts = [token, &from.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
         if let Some((probe, _running)) = self.probe.zip(self.running.take(accounts)) {
             let answer = Arc::downgrade(&ticket.answer);
-            let talk =
-                Caller { calls, server: 0, failed: 0, waited: None, inbox: Vec::new(), answer, _running };
+            let talk = Caller {
+                calls,
+                server: 0,
+                failed: 0,
+                waited: None,
+                inbox: Vec::new(),
+                charge: self.budget.charge(),
+                answer,
+                _running,
+            };
             let reach = Reach { is_local: true, ..Reach::default() };
             probe(Probe {
                 talk: Box::new(talk),
@@ -184,6 +205,7 @@ struct Caller {
     /// For how long the server has been silent. `None` until the request is sent.
     waited: Option<Nanos>,
     inbox: Vec<u8>,
+    charge: Charge,
     answer: Weak<Mutex<Option<Answer>>>,
     _running: Slot,
 }
@@ -197,6 +219,7 @@ impl Caller {
             self.server = to.first.load(Ordering::Relaxed);
         }
         (self.waited, self.inbox) = (None, Vec::new());
+        drop(self.charge.take());
         Step::Connect(to.servers[self.server].clone())
     }
 
@@ -216,7 +239,7 @@ impl Caller {
         self.connect()
     }
 
-    fn parse(&self) -> Option<Answer> {
+    fn parse(&mut self) -> Option<Answer> {
         let mut input = &self.inbox[..];
         let mut response = take_head::<HEADERS_MAX>(&mut input).ok()??;
         (response.take_body(&mut input, RESPONSE_MAX).ok()? == Body::Complete).then_some(())?;
@@ -224,7 +247,13 @@ impl Caller {
         response.headers().put_end_to_end(&mut headers, &[]);
         let json =
             self.calls.accepts.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
-        Some(Answer { status: response.status, headers, body: response.body.into_owned(), json })
+        Some(Answer {
+            status: response.status,
+            headers,
+            body: response.body.into_owned(),
+            json,
+            _charge: self.charge.take(),
+        })
     }
 }
 
@@ -241,8 +270,13 @@ impl Talk for Caller {
                 self.waited = Some(Nanos(0));
                 Step::Say(self.calls.all[0].bytes.clone())
             }
-            Event::Heard(_) if self.inbox.len() > RESPONSE_MAX => self.next_call(),
             Event::Heard(bytes) => {
+                let copies = if self.calls.accepts.is_some() { JSON_COPIES } else { COPIES };
+                if self.inbox.len() > RESPONSE_MAX
+                    || !self.charge.grow_to(copies * (self.inbox.len() + bytes.len()))
+                {
+                    return self.next_call();
+                }
                 self.inbox.extend_from_slice(bytes);
                 Step::Listen
             }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_door::{Answer, Client, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Taken, Tls, Usage};
+use quorate_door::{
+    Answer, Client, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Revoked, Taken, Tls, Usage,
+};
 use quorate_realms::catalog as realm;
 use quorate_realms::catalog::ops::{GIVEN_UP, STAGE};
 use quorate_realms::catalog::restore::put_stage;
@@ -197,6 +199,10 @@ impl Door for Consul {
 
     fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         session.usage(&self.lane.waits)
+    }
+
+    fn holds(&self, session: &mut Session, pictures: &Revoked) -> bool {
+        session.holds(pictures)
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

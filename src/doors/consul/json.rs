@@ -1,10 +1,9 @@
 //! Writes JSON in the same format as Go's `encoding/json`.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 pub use quorate_wire::http1::put_number;
+pub use quorate_wire::json::put_base64;
 
 /// Writes a JSON object field by field.
 pub struct Object<'a> {
@@ -75,14 +74,6 @@ pub fn put_list<T>(
         each(out, one);
     }
     out.push(b']');
-}
-
-pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.push(b'"');
-    let start = out.len();
-    out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-    let _ = STANDARD.encode_slice(bytes, &mut out[start..]);
-    out.push(b'"');
 }
 
 /// Writes a quoted string, with HTML characters escaped.

@@ -135,6 +135,7 @@ impl quorate_door::Server for Server {
         });
         let mut config = Config { seed: (host.random)(), world, ..config.clone() };
         config.datacenters.probe = Some(host.probe);
+        config.datacenters.budget = host.forwarded.clone();
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         if let Some(path) = &config.management {

@@ -72,6 +72,8 @@ pub struct Config {
     pub counted: Arc<OnceLock<Arc<Counted>>>,
     /// The way to the node's mover, if it is configured for a move.
     pub exchange: Option<Arc<Exchange>>,
+    /// The memory for relayed requests.
+    pub forwarded: quorate_door::Budget,
 }
 
 impl Config {
@@ -119,6 +121,7 @@ impl Default for Config {
             is_reconfig_strict: false,
             counted: Arc::default(),
             exchange: None,
+            forwarded: Default::default(),
         }
     }
 }

@@ -6,7 +6,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::exchange::ToMover;
-use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Taken, Tls, Usage};
+use quorate_door::{Answer, Client, Crowd, Cx, Door, ListenerSpec, Outcome, Revoked, Taken, Tls, Usage};
 use quorate_realms::kv::ops::reply_flag;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
@@ -76,6 +76,10 @@ impl Door for Etcd {
 
     fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         session.usage()
+    }
+
+    fn holds(&self, session: &mut Session, pictures: &Revoked) -> bool {
+        session.holds(pictures)
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

@@ -24,6 +24,8 @@ const MESSAGE_MAX: usize = 2 << 20;
 const UNPACKED_AT_ONCE: usize = 16 << 10;
 /// The same holds for a request that grows by more than this factor. The messages of a stream cannot wait, and are rejected.
 const UNPACKED_RATIO: usize = 32;
+/// The work of setting up a decompressor.
+const UNPACK_WORK: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
@@ -133,6 +135,7 @@ impl Session {
                 grpc::Front::Whole(packed, message) => {
                     let is_allowed = !method.is_open() && !is_unauthenticated(cx, user);
                     let max = UNPACKED_AT_ONCE.min(UNPACKED_RATIO * message.len());
+                    cx.spend(UNPACK_WORK);
                     match grpc::unpack(packed, is_packed, message, max) {
                         Ok(message) => {
                             cx.spend(message.len());
@@ -303,7 +306,7 @@ impl Session {
             if conn.is_congested(cx) {
                 return cx.alarm_when_read();
             }
-            if !cx.admits() {
+            if !cx.admits() || cx.has_spent_turn() {
                 return cx.alarm_when_admitted();
             }
             let Some(stream) = conn.parked.pop_front() else { return };

@@ -15,6 +15,8 @@ use crate::state::web::{Route, V2, Web};
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";
+/// The work of writing one byte of JSON.
+pub const JSON_BYTE: usize = 8;
 
 impl Session {
     /// Sends one response message.
@@ -121,6 +123,7 @@ impl Session {
             return;
         };
         let value = json::write(call.2, message);
+        cx.spend(value.len() * JSON_BYTE);
         if !call.0.is_stream() && !call.0.is_poured() {
             *response = Some(value);
             return;
@@ -144,6 +147,16 @@ impl Session {
     }
 
     pub(crate) fn refuse_json(&mut self, cx: &mut Cx<'_>, stream: u32, refused: &Refusal) {
+        let conn = self.conn();
+        // A partly sent object has no place for an error.
+        if conn.server.call(stream).is_some_and(|call| call.begun) {
+            conn.web.remove(&stream);
+            if conn.http1.is_none() {
+                return conn.server.cancel(stream, cx.out());
+            }
+            conn.server.close(stream);
+            return cx.hang_up("a long range failed after its response had begun");
+        }
         let text = &refused.text;
         // Releases before 3.6 call the message `error`.
         let error = json!({ "code": refused.code, "message": text, "error": text, "details": [] });

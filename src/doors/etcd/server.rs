@@ -135,7 +135,8 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let mut config = Config { exchange: host.exchange.clone(), ..config.clone() };
+        let mut config =
+            Config { exchange: host.exchange.clone(), forwarded: host.forwarded.clone(), ..config.clone() };
         let jwt = config.tokens.as_ref().map(|options| jwt(options, host)).transpose();
         config.jwt = jwt.map_err(|why| bad("etcd-auth-token", why))?.map(Arc::new);
         config

@@ -77,6 +77,8 @@ pub struct World {
     pub from: SocketAddr,
     /// Parcels of reads that waited for a quorum check.
     pub checked: usize,
+    /// All pictures of the keys that the edge has received.
+    pub pictures: Vec<quorate_doors::AnyPicture>,
     /// Bytes sent, by connection.
     got: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
@@ -139,6 +141,7 @@ impl World {
             touched: Vec::new(),
             from: "127.0.0.1:9".parse().unwrap(),
             checked: 0,
+            pictures: Vec::new(),
             got: BTreeMap::new(),
             generation: 0,
             standing: Arc::default(),
@@ -243,7 +246,9 @@ impl World {
             moved = true;
         }
         while let Some(reads) = self.waiting_reads.pop_front() {
-            self.from_apply.send(EdgeOut::Answers(rig::read(&self.machine, &reads)));
+            let answers = rig::read(&self.machine, &reads);
+            self.pictures.extend(answers.pictures.iter().map(|(_, picture)| Arc::downgrade(picture) as _));
+            self.from_apply.send(EdgeOut::Answers(answers));
             moved = true;
         }
         moved

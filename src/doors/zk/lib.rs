@@ -48,7 +48,7 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_door::{
-    Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Taken, Tls, Usage, Write,
+    Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Revoked, Taken, Tls, Usage, Write,
 };
 use quorate_observe::Audit;
 pub use quorate_realms::tree::acl::IDS_MAX;
@@ -358,6 +358,10 @@ impl Door for Zk {
             watches: self.watches.bytes_of(conn),
             parked: 0,
         }
+    }
+
+    fn holds(&self, session: &mut Session, pictures: &Revoked) -> bool {
+        session.holds(pictures)
     }
 
     fn on_ended(&mut self, session: &mut Session, conn: ConnId) {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
-use quorate_door::{Cx, LISTS_MAX};
+use quorate_door::{Cx, LISTS_MAX, Revoked};
 use quorate_realms::tree::Picture;
 use quorate_realms::{Flow, Mark};
 
@@ -48,8 +48,14 @@ impl Session {
 
     /// The memory of the long reads.
     pub(super) fn long_bytes(&self) -> usize {
-        let bytes = |long: &Long| long.query.len() + long.reply.capacity() + long.behind.capacity();
+        let bytes = |long: &Long| {
+            size_of::<Picture>() + long.query.len() + long.reply.capacity() + long.behind.capacity()
+        };
         self.long.iter().flat_map(|all| all.iter()).map(bytes).sum()
+    }
+
+    pub(super) fn holds(&self, pictures: &Revoked) -> bool {
+        self.long.iter().flat_map(|all| all.iter()).any(|long| pictures.contains(&long.picture))
     }
 
     pub(super) fn has_many_long(&self) -> bool {

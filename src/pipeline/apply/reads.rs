@@ -1,25 +1,23 @@
 //! Answers reads: a bounded share of them in each turn, in the order in which they came. A read of the tree that takes longer is
 //! left to its edge, together with a picture of the tree, so that no write waits for it.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, work};
-use quorate_realms::tree::Picture;
 use quorate_realms::{Flow, Mark, reply};
 use quorate_state::RealmId;
 use quorate_state::table::KEYS_AHEAD;
 
 use super::Apply;
 use super::paging::Readiness;
+use super::pictures::Pictures;
 use crate::account::Abandoned;
 use crate::parcel::{Answers, EdgeOut, Reads};
 use crate::reads_after::ReadsAfter;
 
 /// Records that one turn looks at for reads: half a millisecond of them.
 pub const VISITS: usize = work::RECORDS_PER_TURN;
-/// The most pictures of the tree that edges have at a time: each keeps old pages in memory. Beyond, writes wait for long reads.
-const PICTURES_MAX: usize = 64;
 /// Bytes of answers that go to an edge together, unless the last one is longer.
 pub(super) const PARCEL_BYTES: usize = 256 << 10;
 /// The most bytes that are reserved for an answer before its size is known.
@@ -33,7 +31,7 @@ pub(super) struct Answering {
     mark: Mark,
     /// By lane.
     abandoned: Vec<Arc<Abandoned>>,
-    trees: Vec<Weak<Picture>>,
+    pub pictures: Pictures,
     /// The reads being answered, the next item of them, and the answers that are not sent yet.
     pub parcel: Option<(Reads, usize)>,
     answers: Answers,
@@ -54,7 +52,7 @@ impl Default for Answering {
             visits: VISITS,
             mark: Mark::default(),
             abandoned: Vec::new(),
-            trees: Vec::new(),
+            pictures: Pictures::default(),
             parcel: None,
             answers: Answers::default(),
             answer_bytes: 0,
@@ -244,19 +242,22 @@ impl Apply {
             } else if self.machine.bounces(item.realm, item.user, item.is_linear, query, bytes) {
                 self.reads.mark.spend(1, query.len());
             } else if let Some(picture) = self.machine.picture(item.realm, query) {
+                self.reads.pictures.add(&self.machine, item.realm, &picture);
                 pictures.push((item.tag, picture));
             } else if item.realm == RealmId::Catalog as u8 {
-                *catalog = Some(self.machine.catalog(query));
+                self.reads.pictures.add(
+                    &self.machine,
+                    item.realm,
+                    catalog.insert(self.machine.catalog(query)),
+                );
                 self.reads.mark.spend(1, 0);
             } else if self.machine.read_on(item.realm, query, &mut self.reads.mark, bytes) == Flow::Again {
-                let alive = &mut self.reads.trees;
-                alive.retain(|picture| picture.strong_count() > 0);
-                let may = is_long && alive.len() < PICTURES_MAX;
-                let picture = may.then(|| self.machine.tree_picture(item.realm, query, self.reads.visits));
+                let picture =
+                    is_long.then(|| self.machine.tree_picture(item.realm, query, self.reads.visits));
                 let Some(picture) = picture.flatten() else { continue }; // No visits are left, so the loop ends.
                 bytes.truncate(self.reads.mark.at.as_ref().map_or(bytes.len(), |place| place.start));
                 bytes.extend_from_slice(query);
-                alive.push(Arc::downgrade(&picture));
+                self.reads.pictures.add(&self.machine, item.realm, &picture);
                 trees.push((item.tag, picture));
             }
             self.reads.mark.at = None;
@@ -289,6 +290,7 @@ impl Apply {
 
     /// The state was replaced: a partial answer starts over.
     pub(super) fn restart_read(&mut self) {
+        self.reads.pictures.on_state_replaced();
         if let Some(place) = self.reads.mark.at.take() {
             self.reads.answers.bytes.truncate(place.start);
         }

@@ -445,10 +445,15 @@ fn no_write_waits_for_a_long_listing() {
         .write(&mut reads.queries);
     let end = reads.queries.len() as u32;
     reads.items.push(ReadItem { tag: 5, realm: RealmId::Tree as u8, end, after: 0, ..ReadItem::default() });
-    world.edge.0.send(reads);
-    world.decide(seconds(1), &[create("/x/more")]);
-    assert!(all(&mut world) <= 3);
-    let Some(EdgeOut::Answers(answers)) = world.edge.1.take() else { panic!("the read came first") };
+    let mut held = Vec::new();
+    for nth in 0..100 {
+        world.edge.0.send(Reads { lane: 0, items: reads.items.clone(), queries: reads.queries.clone() });
+        world.decide(seconds(1), &[create(&format!("/x/more{nth}"))]);
+        assert!(all(&mut world) <= 3, "with {nth} pictures");
+        held.extend(std::iter::from_fn(|| world.edge.1.take()));
+        while world.order.1.take().is_some() {}
+    }
+    let EdgeOut::Answers(answers) = &held[0] else { panic!("the read came first") };
     let (mark, reply) = (&mut Mark::default(), &mut Vec::new());
     let mut turns = 1;
     while answers.trees[0].1.read_on(&answers.bytes, mark, reply) == Flow::Again {
@@ -483,4 +488,30 @@ fn a_snapshot_waits_for_a_start() {
         world.apply.turn(Nanos(1));
     }
     assert!(world.apply.save_at() < Nanos::MAX);
+}
+
+#[test]
+fn only_old_pictures_are_revoked_and_only_when_memory_is_short() {
+    let mut world = World::new();
+    let [old, new] = [(); 2].map(|()| {
+        world.put(0..800);
+        world.apply.turn(Nanos(0));
+        while world.apply.applied() < world.last {
+            world.apply.turn(Nanos(0));
+        }
+        world.told();
+        let items = vec![ReadItem { realm: RealmId::Kv as u8, end: 1, ..ReadItem::default() }];
+        world.edge.0.send(Reads { lane: 0, items, queries: vec![quorate_realms::kv::ops::PICTURE] });
+        world.apply.turn(Nanos(0));
+        let Some(EdgeOut::Answers(mut answers)) = world.edge.1.take() else { panic!("no answer") };
+        answers.pictures.remove(0).1
+    });
+    world.apply.setup.limits.memory = 1 << 20;
+    world.apply.setup.limits.used = || 1 << 20;
+    world.apply.turn(seconds(1));
+    assert!(world.edge.1.is_empty());
+    world.apply.setup.limits.used = || 2 << 20;
+    world.apply.turn(seconds(2));
+    let Some(EdgeOut::Revoked(revoked)) = world.edge.1.take() else { panic!("nothing is revoked") };
+    assert!(revoked.contains(&old) && !revoked.contains(&new));
 }

@@ -356,6 +356,7 @@ impl Connections {
             self.flush_one(doors, conn, net);
         }
         self.dirty = dirty;
+        self.close_revoked(doors, net);
         self.make_room(doors, net);
         self.abandon_reads();
     }
@@ -367,7 +368,9 @@ impl Connections {
             && let Some(buffer) = connection.link.next_piece()
         {
             (connection.sending, connection.moved_at) = (buffer.len(), self.now);
-            connection.sending_capacity = buffer.capacity();
+            // TLS holds an encrypted copy.
+            connection.sending_capacity =
+                buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
             self.sends_under_way += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
@@ -380,7 +383,7 @@ impl Connections {
             self.pending.give_back(connection.link.forget_output());
         }
         self.note_pending_output(conn);
-        self.measure(doors, conn);
+        self.measure(doors, conn, net);
         let Some(connection) = find(&mut self.slots, conn) else { return };
         if connection.link.closing.is_some() {
             self.end_session(doors, conn);

@@ -545,3 +545,33 @@ fn a_turn_passes_on_a_bounded_amount() {
     }
     assert_eq!(bytes, 100 * (100_000 + wire::HEAD));
 }
+
+#[test]
+fn several_edges_and_the_budgets_share_one_limit() {
+    let account = Arc::new(Account::new(64_000, 3));
+    let total = || account.holders().map(|(_, bytes)| bytes).sum::<u64>();
+    let mut edges = [0, 1, 2].map(|lane| {
+        let mut w = World::new(Bounds::default(), Limits::default());
+        w.edge.charge_to(account.clone(), lane);
+        w
+    });
+    for (lane, clients) in [(0, 20), (1, 20), (2, 2)] {
+        for slot in 0..clients {
+            edges[lane].client(slot);
+            begin_request(&mut edges[lane], slot, 4_000);
+            edges.iter_mut().for_each(|w| _ = w.turn());
+            assert!(total() <= 48_000, "{}", total());
+        }
+        assert!(total() >= 40_000, "busy edges use what the others leave");
+    }
+    let mut charge = account.forwarded.charge();
+    assert!(charge.grow_to(15_000));
+    edges.iter_mut().for_each(|w| _ = w.turn());
+    assert!(total() <= 48_000 && edges[2].net.closed.is_empty());
+    drop(charge);
+    for w in &mut edges {
+        (0..20).for_each(|slot| w.rig.end(slot, Ended::Closed));
+        w.turn();
+    }
+    assert_eq!(total(), 0);
+}

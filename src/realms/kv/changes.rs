@@ -79,6 +79,14 @@ enum Stage {
 }
 
 impl Walk {
+    /// The bytes of its index.
+    pub fn memory(&self) -> usize {
+        size_of_val(&self.older[..])
+            + size_of_val(self.unsorted.as_slice())
+            + self.keys.len()
+            + size_of_val(&self.next[..])
+    }
+
     /// Restarts at the first change and keeps the index.
     pub fn rewind(&mut self) {
         self.stage = Stage::Older(0);

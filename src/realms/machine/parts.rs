@@ -60,6 +60,12 @@ impl Machine {
         self.paged().map(Table::away).iter().sum()
     }
 
+    /// See `Table::superseded`.
+    pub fn superseded(&self, realm: u8) -> u64 {
+        let Some(realm) = self.realm(realm) else { return 0 };
+        realm.tables().iter().map(Table::superseded).chain(realm.trail().map(Trail::superseded)).sum()
+    }
+
     /// See `Table::loans`.
     pub fn loans(&self) -> usize {
         self.paged().map(Table::loans).iter().sum()

@@ -200,6 +200,7 @@ impl Simulated {
             reload: || (),
             probe: drop,
             read: read_file,
+            forwarded: Default::default(),
             exchange,
         };
         let servers = Servers::open(&configs, &places, &host)?;

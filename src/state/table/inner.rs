@@ -332,6 +332,8 @@ impl Inner {
     fn own<'a>(self: &'a mut Arc<Self>, tray: &mut Tray) -> &'a mut Inner {
         if Arc::strong_count(self) > 1 {
             tray.copied += (self.children.len() / COUNTS_PER_PAGE) as u64;
+            // Each child has a key, too.
+            tray.superseded += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
         let inner = Arc::make_mut(self);
         inner.changed = tray.changes.generation;

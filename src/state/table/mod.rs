@@ -140,6 +140,12 @@ impl Table {
         self.tray.copied
     }
 
+    /// The bytes that were replaced or evicted while any view shared them. Its growth since a view was taken bounds the memory
+    /// that this view and all later ones keep alive.
+    pub fn superseded(&self) -> u64 {
+        self.tray.superseded
+    }
+
     /// Equal for tables with equal content.
     pub fn digest(&self) -> u128 {
         self.digest

@@ -224,15 +224,20 @@ impl Table {
             }
         }
         if !victims.is_empty() {
-            let (leaves, mut evicted) = (self.node_from_mut(key, FIRST), 0);
+            let (leaves, mut evicted, mut shared) = (self.node_from_mut(key, FIRST), 0, 0);
             for at in victims {
                 let page = leaves[at].here().map(|page| View(page)).filter(|page| page.count() > 0);
                 if let Some(away) = page.and_then(|page| entry_of(page.key(0))) {
+                    shared += leaves[at]
+                        .here()
+                        .filter(|page| Arc::strong_count(page) > 1)
+                        .map_or(0, |page| page.len());
                     leaves[at] = Leaf::Away(away);
                     evicted += 1;
                 }
             }
             self.tray.paging.away += evicted;
+            self.tray.superseded += shared as u64;
         }
         next
     }

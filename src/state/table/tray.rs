@@ -24,6 +24,8 @@ pub(super) struct Tray {
     /// The extra cost of writes to pages and nodes that a frozen view shares: the number of pages copied, where
     /// nodes count as many pages as take the same time.
     pub copied: u64,
+    /// See `Table::superseded`.
+    pub superseded: u64,
     pub changes: Changes,
     pub paging: Paging,
 }
@@ -36,7 +38,11 @@ impl Tray {
     /// Returns the leaf's page for a change. `renames`: the change gives the leaf another first key, or removes the leaf.
     #[inline]
     pub fn touch<'a>(&mut self, leaf: &'a mut Leaf, renames: bool) -> &'a mut Page {
-        self.changes.touch(self.paging.settle(leaf), renames)
+        let leaf = self.paging.settle(leaf);
+        if Arc::strong_count(&leaf.page) > 1 {
+            self.superseded += leaf.page.len() as u64;
+        }
+        self.changes.touch(leaf, renames)
     }
 
     /// An exclusively owned page of `size` bytes, with arbitrary content.

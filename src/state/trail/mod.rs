@@ -44,6 +44,7 @@ pub struct Trail {
     is_view: bool,
     /// The memory of a dropped block, for reuse.
     spare: Option<Block>,
+    superseded: u64,
 }
 
 /// Adjacent entries: the unit in which a trail is stored, in memory and in snapshots.
@@ -159,6 +160,11 @@ impl Trail {
         self.blocks.iter().map(of).sum()
     }
 
+    /// See `Table::superseded`.
+    pub fn superseded(&self) -> u64 {
+        self.superseded
+    }
+
     /// Equal for trails with equal entries and numbers.
     pub fn digest(&self) -> u128 {
         match self.blocks.back() {
@@ -218,7 +224,11 @@ impl Trail {
         if self.blocks.back().is_none_or(|block| block.is_full()) {
             self.open();
         }
-        let block = self.blocks.back_mut().map(Arc::make_mut).expect("just opened");
+        let block = self.blocks.back_mut().expect("just opened");
+        if Arc::strong_count(block) > 1 {
+            self.superseded += block.bytes.capacity() as u64;
+        }
+        let block = Arc::make_mut(block);
         block.is_plain &= turn != Turn::Went;
         if turn != Turn::Stays
             && let Some(turns) = &mut block.turns
@@ -257,6 +267,9 @@ impl Trail {
         {
             self.sum = self.sum.wrapping_sub(block.sum);
             self.bytes -= block.bytes.len() as u64;
+            if Arc::strong_count(&block) > 1 {
+                self.superseded += block.bytes.capacity() as u64;
+            }
             // Keep its memory if it has the usual size and no frozen view shares it.
             self.spare = Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_ROOM);
             self.links.let_go(self.first());
@@ -361,7 +374,16 @@ impl Trail {
     pub fn view(&self) -> Trail {
         let Trail { blocks, end, bytes, sum, .. } = self;
         let (end, bytes, sum) = (*end, *bytes, *sum);
-        Trail { blocks: blocks.clone(), end, bytes, sum, links: Links::default(), is_view: true, spare: None }
+        Trail {
+            blocks: blocks.clone(),
+            end,
+            bytes,
+            sum,
+            links: Links::default(),
+            is_view: true,
+            spare: None,
+            superseded: 0,
+        }
     }
 
     /// A frozen view of the current trail, to be read once.

@@ -92,6 +92,7 @@ impl quorate_door::Server for Server {
     fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
         let mut config = config.clone();
         config.datacenters.probe = Some(host.probe);
+        config.datacenters.budget = host.forwarded.clone();
         Ok(Server { config: Arc::new(config), random: host.random, wall_ms: host.wall_ms })
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_door::watch::UNREAD_MAX;
-use quorate_door::{Cx, Numbered, Usage};
+use quorate_door::{Cx, Numbered, Revoked, Usage};
 use quorate_wire::gzip::Press;
 use quorate_wire::http1::{Requests, put_close};
 
@@ -115,6 +115,10 @@ impl Session {
         };
         let parked = self.group().map_or(0, |group| waits.memory(group));
         Usage { requests: request + self.requests.memory(), responses, watches: 0, parked }
+    }
+
+    pub(crate) fn holds(&self, pictures: &Revoked) -> bool {
+        matches!(&self.pending, Pending::LongResponse(long) if pictures.contains(&long.state))
     }
 
     fn respond(&mut self, cx: &mut Cx<'_>, request: &Request, reply: &Reply, press: &mut Press) {

@@ -182,13 +182,22 @@ impl RangeOptions {
         put_record(out, 2, &Record { value, lease: if keeps_lease { record.lease } else { 0 }, ..*record });
     }
 
-    fn compare(&self, a: &Record<'_>, b: &Record<'_>) -> Ordering {
+    pub fn descends(&self) -> bool {
+        self.order == DESCEND
+    }
+
+    /// The field by which a record is sorted: either a number or bytes.
+    pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
         match self.target {
-            by::VERSION => a.version.cmp(&b.version),
-            by::CREATE => a.create.cmp(&b.create),
-            by::MOD => a.modified.cmp(&b.modified),
-            by::VALUE => a.value.cmp(b.value),
-            _ => a.key.cmp(b.key),
+            by::VERSION => (record.version, &[]),
+            by::CREATE => (record.create, &[]),
+            by::MOD => (record.modified, &[]),
+            by::VALUE => (0, record.value),
+            _ => (0, record.key),
         }
+    }
+
+    fn compare(&self, a: &Record<'_>, b: &Record<'_>) -> Ordering {
+        self.sort_key(a).cmp(&self.sort_key(b))
     }
 }

@@ -56,9 +56,10 @@ pub fn parse_delete(message: &[u8]) -> Result<Delete, Refusal> {
     Ok(delete)
 }
 
-pub fn parse_txn(message: &[u8]) -> Result<Txn, Refusal> {
+/// Adds the number of compares and operations to `steps`, even if it fails.
+pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Refusal> {
     let mut nodes = Vec::new();
-    parse_node(message, TXN_MAX, &mut nodes)?;
+    parse_node(message, TXN_MAX, &mut nodes, steps)?;
     let txn = Txn { nodes };
     Ok(txn)
 }
@@ -124,7 +125,12 @@ pub(crate) mod arm {
 }
 
 /// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
-fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<u32, Refusal> {
+fn parse_node(
+    message: &[u8],
+    budget: usize,
+    nodes: &mut Vec<Node>,
+    steps: &mut usize,
+) -> Result<u32, Refusal> {
     let mut all = fields(message);
     let mut widths = [0; 4];
     for (number, _) in &mut all {
@@ -134,6 +140,10 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<u3
     }
     check_parsed(&all)?;
     let left = budget.checked_sub(widths.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    *steps += widths[1..].iter().sum::<usize>();
+    if *steps > ops::TXN_STEPS_MAX {
+        return Err(TOO_MANY_OPS);
+    }
     let at = nodes.len();
     nodes.push(Node::default());
     let of = |wanted: u64| fields(message).filter(move |(number, _)| *number == wanted);
@@ -142,7 +152,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<u3
     }
     for wanted in [THEN, OTHERWISE] {
         for (_, op) in of(wanted) {
-            let step = parse_step(op.bytes(), left, nodes)?;
+            let step = parse_step(op.bytes(), left, nodes, steps)?;
             let node = &mut nodes[at];
             if wanted == THEN { &mut node.then } else { &mut node.otherwise }.push(step);
         }
@@ -156,7 +166,7 @@ fn arm_of(op: &[u8]) -> Option<(u64, &[u8])> {
     arms.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<Step, Refusal> {
+fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<Step, Refusal> {
     Ok(match arm_of(op) {
         Some((arm::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
@@ -167,7 +177,7 @@ fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>) -> Result<Step, R
             Step::Put(Put { key: key.to_vec(), value: value.to_vec(), lease, flags })
         }
         Some((arm::DELETE, message)) => Step::Delete(parse_delete(message)?),
-        Some((_, message)) => Step::Node(parse_node(message, budget, nodes)?),
+        Some((_, message)) => Step::Node(parse_node(message, budget, nodes, steps)?),
         None => return Err(KEY_NOT_FOUND),
     })
 }
@@ -239,7 +249,7 @@ pub fn command(arm: u64, message: &[u8]) -> Result<Vec<u8>, Refusal> {
             Ok(payload)
         }
         arm::DELETE => encode(Op::Delete(parse_delete(message)?)),
-        _ => encode(Op::Txn(parse_txn(message)?)),
+        _ => encode(Op::Txn(parse_txn(message, &mut 0)?)),
     }
 }
 
@@ -388,7 +398,7 @@ mod tests {
         for _ in 0..20_000 {
             let message = draw(&mut rng);
             let Some(found) = parse_guarded(&message) else { continue };
-            let txn = Op::Txn(parse_txn(&message).unwrap());
+            let txn = Op::Txn(parse_txn(&message, &mut 0).unwrap());
             assert_eq!(Guarded::of(Write::open(&encode(txn).unwrap()).unwrap()), Some(found));
             guarded += 1;
 

@@ -81,7 +81,10 @@ impl Session {
                 phase = Phase::Guarded;
             }
             Method::Txn => {
-                let payload = write::encode(Op::Txn(write::parse_txn(message)?))?;
+                let mut steps = 0;
+                let txn = write::parse_txn(message, &mut steps);
+                cx.spend(steps * quorate_base::work::COMMAND);
+                let payload = write::encode(Op::Txn(txn?))?;
                 fits(message)?;
                 let write = kv_write(cx.user);
                 door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
@@ -355,10 +358,10 @@ impl Session {
             return Ok(());
         }
         let (key, end, options) = range::parse(&message)?;
-        let pass = match (method, options.is_in_order() && !self.conn().web.contains_key(&stream)) {
-            (Method::RangeStream, _) if options.is_in_order() => Pass::Stream,
-            (_, true) => Pass::Measure,
-            (_, false) => Pass::Gather,
+        let pass = match method {
+            Method::RangeStream => Pass::Stream,
+            _ if self.conn().web.contains_key(&stream) => Pass::Json,
+            _ => Pass::Measure,
         };
         let long = RangeScan::new(picture.clone(), key, end, options, cx.now, pass)?;
         self.begin_long(cx, stream, long);

@@ -1,16 +1,19 @@
 //! Ranges that are too long for one reply of the realm. They are read from a picture of the keys, at the client's pace.
 //!
 //! A response starts with its length, so the range is scanned twice: once to measure it and once to write it. Each turn scans
-//! only one part, which keeps other calls running and bounds the buffered output.
+//! only one part, which keeps other calls running and bounds the buffered output. The gateway needs no length, and scans once.
 
 use quorate_base::Nanos;
 use quorate_door::Cx;
 use quorate_door::watch::UNREAD_MAX;
+use quorate_wire::json;
 use quorate_wire::protobuf::put_message;
 
 use crate::codec::calls::Method;
 use crate::codec::grpc::{code, refusal};
 use crate::codec::records::Header;
+use crate::codec::schema::RANGED;
+use crate::respond::{JSON, JSON_BYTE};
 use crate::state::call::Phase;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::{Pass, RangeScan};
@@ -47,14 +50,20 @@ impl Session {
             let text = "etcdserver: request timed out";
             return self.refuse(cx, stream, &refusal(code::UNAVAILABLE, text));
         }
-        if is_congested || unsent > UNREAD_MAX && !matches!(long.pass, Pass::Measure | Pass::Gather) {
+        if is_congested || unsent > UNREAD_MAX && long.pass != Pass::Measure && !long.is_sorting {
             long.waits.get_or_insert(cx.now);
             conn.alarm = conn.alarm.min(long.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
             call.phase = Phase::Long(long);
             return self.park(cx, stream);
         }
         let is_over = match long.pass {
-            Pass::Measure | Pass::Gather => self.measure(cx, stream, &mut long),
+            _ if long.is_sorting => {
+                long.sort_part();
+                cx.spend(quorate_base::work::TURN);
+                false
+            }
+            Pass::Json => self.json_part(cx, stream, &mut long),
+            Pass::Measure => self.measure(cx, stream, &mut long),
             Pass::Write => self.write_part(cx, stream, &mut long),
             Pass::Stream => self.stream_part(cx, stream, &mut long),
         };
@@ -81,44 +90,22 @@ impl Session {
     }
 
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, long: &mut RangeScan) -> bool {
-        let (options, in_order) = (long.options, long.pass != Pass::Gather);
-        let (mut length, mut gathered, mut one) = (0, std::mem::take(&mut long.gathered), Vec::new());
-        let start = gathered.len();
-        let is_last = long.part(quorate_base::work::TURN, |record| {
-            let before = gathered.len();
-            if in_order {
+        let (options, mut length, mut one) = (long.options, 0, Vec::new());
+        // Sorting has measured the records already.
+        let is_last = !options.is_in_order()
+            || long.part(quorate_base::work::TURN, |record| {
                 one.clear();
                 options.put_one(&mut one, record);
-                length += one.len() as u64;
-            } else {
-                record.write(true, &mut gathered);
-            }
-            gathered.len() - before
-        });
-        (long.length, long.gathered) = (long.length + length, gathered);
-        cx.spend(length as usize + long.gathered.len() - start);
+                length += one.len();
+                one.len()
+            });
+        long.length += length as u64;
+        cx.spend(length);
         if !is_last {
             return false;
         }
-        let header = Header::of(cx.standing());
-        let revision = long.revision;
-        if !in_order {
-            // The response is built in one step. Sorted ranges are usually small.
-            let is_stream =
-                self.conn().server.call(stream).is_some_and(|call| call.method == Method::RangeStream);
-            let response = |out: &mut Vec<u8>| {
-                header.put(out, revision);
-                options.put(out, &long.gathered, long.count);
-            };
-            self.respond(
-                cx,
-                stream,
-                |out| if is_stream { put_message(out, 1, response) } else { response(out) },
-            );
-            return true;
-        }
         let (mut head, mut tail) = (Vec::new(), Vec::new());
-        header.put(&mut head, revision);
+        Header::of(cx.standing()).put(&mut head, long.revision);
         long.put_tail(&mut tail);
         let length = (head.len() + tail.len()) as u64 + long.length;
         if length > LENGTH_MAX {
@@ -132,7 +119,7 @@ impl Session {
             out.extend_from_slice(&(length as u32).to_be_bytes());
             out.extend_from_slice(&head);
         });
-        long.gathered = tail;
+        long.tail = tail;
         (long.pass, long.next, long.shown) = (Pass::Write, None, 0);
         false
     }
@@ -140,13 +127,63 @@ impl Session {
     fn write_part(&mut self, cx: &mut Cx<'_>, stream: u32, long: &mut RangeScan) -> bool {
         let (mut part, is_last) = long.records();
         if is_last {
-            part.append(&mut long.gathered);
+            part.append(&mut long.tail);
         }
         self.send_data(cx, stream, |out| out.extend_from_slice(&part));
         if is_last {
             self.end(cx, stream);
         }
         is_last
+    }
+
+    /// Converts one part to a JSON object, and sends it without the brackets that would separate it from its neighbours.
+    fn json_part(&mut self, cx: &mut Cx<'_>, stream: u32, long: &mut RangeScan) -> bool {
+        let is_first = long.shown == 0;
+        let (mut part, is_last) = long.records();
+        let has_records = !part.is_empty();
+        if !has_records && !is_last {
+            return false;
+        }
+        if is_first {
+            Header::of(cx.standing()).put(&mut part, long.revision);
+        }
+        if is_last {
+            long.put_tail(&mut part);
+        }
+        if is_first && is_last {
+            self.respond(cx, stream, |out| out.append(&mut part));
+            return true;
+        }
+        let mut text = json::write(&RANGED, &part);
+        cx.spend(text.len() * JSON_BYTE);
+        match (is_first, has_records) {
+            (true, _) => self.begin_json(cx, stream, long),
+            (false, true) => text.replace_range(..r#"{"kvs":["#.len(), ","),
+            (false, false) => text.replace_range(..1, "],"), // At least the count follows.
+        }
+        if !is_last {
+            text.truncate(text.len() - "]}".len());
+        }
+        match &self.conn().http1 {
+            Some(http1) if http1.socket.is_some() => {
+                quorate_wire::websocket::put_fragment(cx.out(), text.as_bytes(), is_first, is_last)
+            }
+            _ => self.put_part(cx, stream, text.as_bytes()),
+        }
+        if is_last {
+            self.conn().count_end(Some(cx.now), stream, code::OK);
+            self.put_end(cx, stream);
+        }
+        is_last
+    }
+
+    fn begin_json(&mut self, cx: &mut Cx<'_>, stream: u32, long: &RangeScan) {
+        self.conn().counts.on_response(Method::Range);
+        self.put_head(cx, stream, 200, JSON, None);
+        if let Some(call) = self.conn().server.call(stream) {
+            // The request timeout does not cover the time that the client needs to read.
+            (call.begun, call.until) = (true, long.since.plus(SCAN_TIMEOUT));
+        }
     }
 
     fn stream_part(&mut self, cx: &mut Cx<'_>, stream: u32, long: &mut RangeScan) -> bool {

@@ -46,7 +46,7 @@ impl Etcd {
             tokens: TokenCache::default(),
             entries: BTreeMap::new(),
             entered: 0,
-            relays: Relays::new(lane, config.exchange.clone()),
+            relays: Relays::new(lane, config.exchange.clone(), config.forwarded.clone()),
             leftovers: Vec::new(),
             config,
             addresses,

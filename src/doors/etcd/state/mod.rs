@@ -8,6 +8,7 @@ pub mod recipe;
 pub mod relays;
 pub mod renewals;
 pub mod session;
+pub mod sorted;
 mod usage;
 pub mod users;
 pub mod waits;

@@ -10,6 +10,7 @@ use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::Refusal;
 use crate::codec::range::RangeOptions;
+use crate::state::sorted::Sorted;
 
 /// The maximum number of records that one turn visits.
 const RECORDS_PER_TURN: usize = 1_000;
@@ -19,8 +20,8 @@ const HOLD: Nanos = Nanos(1_000_000_000);
 /// The state of a long range response.
 #[derive(Debug)]
 pub struct RangeScan {
-    /// `None` if the picture was released because the client stopped reading.
-    picture: Option<Arc<Picture>>,
+    /// `None` if the picture was released because the client stopped reading, or because all records are sorted.
+    pub picture: Option<Arc<Picture>>,
     /// The store's revision when the range started.
     pub revision: u64,
     /// The time at which the client stopped reading.
@@ -39,14 +40,18 @@ pub struct RangeScan {
     more: bool,
     /// The encoded size of those records.
     pub length: u64,
-    pub gathered: Vec<u8>,
+    /// The fields that follow the records in `Pass::Write`.
+    pub tail: Vec<u8>,
+    /// For an order other than by key: the records, and whether they are still being collected. The passes begin afterwards.
+    sorted: Sorted,
+    pub is_sorting: bool,
 }
 
 /// The purpose of the current scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Collects all records, either to sort them or because the gateway needs the whole response.
-    Gather,
+    /// Sends each part as a piece of one JSON object.
+    Json,
     Measure,
     Write,
     /// Sends each part as one message of a `RangeStream`.
@@ -54,9 +59,9 @@ pub enum Pass {
 }
 
 impl RangeScan {
-    /// The bytes that the scan holds, without its picture. Gathered records count with the copies that their response needs.
+    /// The bytes that the scan holds, without its picture.
     pub fn memory(&self) -> usize {
-        size_of::<RangeScan>() + self.key.len() + self.end.len() + 4 * self.gathered.len()
+        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted.memory()
     }
 
     pub fn new(
@@ -84,7 +89,9 @@ impl RangeScan {
             shown: 0,
             more: false,
             length: 0,
-            gathered: Vec::new(),
+            tail: Vec::new(),
+            sorted: Sorted::default(),
+            is_sorting: !options.is_in_order(),
         })
     }
 
@@ -98,7 +105,8 @@ impl RangeScan {
     /// Notes that the client reads again. Returns the range if a new picture is needed.
     pub fn wake(&mut self) -> Option<(&[u8], &[u8])> {
         self.waits = None;
-        self.picture.is_none().then_some((&self.key, &self.end))
+        let scans = self.is_sorting || self.options.is_in_order();
+        (scans && self.picture.is_none()).then_some((&self.key, &self.end))
     }
 
     /// Releases the picture if the client has been stalled for `HOLD`. Returns the time of the next check.
@@ -113,7 +121,7 @@ impl RangeScan {
     /// Scans the next part and calls `show` for each record of the response. Returns true after the last part.
     pub fn part(&mut self, room: usize, mut show: impl FnMut(&Record<'_>) -> usize) -> bool {
         let Some(picture) = self.picture.clone() else { return false };
-        let most = if self.pass == Pass::Gather { u64::MAX } else { self.options.shown_max() };
+        let most = if self.is_sorting { u64::MAX } else { self.options.shown_max() };
         let (counts_only, writes) = (self.options.counts_only(), self.pass == Pass::Write);
         let (mut count, mut shown, mut more, mut bytes) = (self.count, self.shown, self.more, 0);
         // `full` is where the output filled up. From `rest` on, records are only counted.
@@ -149,9 +157,33 @@ impl RangeScan {
         self.next.is_none()
     }
 
+    /// Sorts the next part of the range into the earlier ones.
+    pub fn sort_part(&mut self) {
+        let (options, mut sorted, mut one) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
+        let is_last = self.part(quorate_base::work::TURN, |record| {
+            one.clear();
+            options.put_one(&mut one, record);
+            sorted.add(&options, record, &one)
+        });
+        if is_last {
+            (self.is_sorting, self.picture, self.shown) = (false, None, 0);
+            (self.length, self.more) = (sorted.length as u64, sorted.added > options.shown_max());
+        }
+        self.sorted = sorted;
+    }
+
     /// Encodes about `UNREAD_MAX` bytes of records. Also returns whether they were the last.
     pub fn records(&mut self) -> (Vec<u8>, bool) {
         let (options, mut part) = (self.options, Vec::new());
+        if !options.is_in_order() {
+            while part.len() < UNREAD_MAX
+                && let Some(record) = self.sorted.pop(options.descends())
+            {
+                part.extend_from_slice(&record);
+                self.shown += 1;
+            }
+            return (part, self.sorted.is_empty());
+        }
         let is_last = self.part(UNREAD_MAX, |record| {
             let before = part.len();
             options.put_one(&mut part, record);

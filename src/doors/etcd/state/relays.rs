@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use quorate_base::ConnId;
 use quorate_door::exchange::{Exchange, ToLane, ToMover};
-use quorate_door::{Cx, Write};
+use quorate_door::{Budget, Charge, Cx, Write};
 use quorate_realms::kv::source::Bounced;
 
 /// The limits on pending requests. Further ones fail without being executed.
 const HELD_MAX: usize = 16 << 10;
 const HELD_BYTES_MAX: usize = 64 << 20;
+/// The lane keeps a request, and the mover holds it in four forms. Its task has a fixed size.
+const COPIES: usize = 5;
+const TASK_BYTES: usize = 2 << 10;
 
 /// The receiver of a request's result.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +29,8 @@ pub struct Relays {
     pub exchange: Option<Arc<Exchange>>,
     lane: u8,
     /// By ticket. Each request is encoded as a `Bounced`.
-    held: BTreeMap<u64, (Caller, Vec<u8>)>,
+    held: BTreeMap<u64, (Caller, Vec<u8>, Charge)>,
+    budget: Budget,
     held_bytes: usize,
     tickets: u64,
     /// Items from the mover that wait for time in a turn.
@@ -35,8 +39,8 @@ pub struct Relays {
 }
 
 impl Relays {
-    pub fn new(lane: u8, exchange: Option<Arc<Exchange>>) -> Relays {
-        Relays { lane, exchange, ..Relays::default() }
+    pub fn new(lane: u8, exchange: Option<Arc<Exchange>>, budget: Budget) -> Relays {
+        Relays { lane, exchange, budget, ..Relays::default() }
     }
 
     pub fn tell(&self, item: ToMover) {
@@ -54,9 +58,13 @@ impl Relays {
         if self.exchange.is_none() || !self.has_room() || Bounced::open(request).is_none() {
             return false;
         }
+        let mut charge = self.budget.charge();
+        if !charge.grow_to(TASK_BYTES + COPIES * request.len()) {
+            return false;
+        }
         self.tickets += 1;
         self.held_bytes += request.len();
-        self.held.insert(self.tickets, (caller, request.to_vec()));
+        self.held.insert(self.tickets, (caller, request.to_vec(), charge));
         self.tell(ToMover::Relay { lane: self.lane, ticket: self.tickets, request: request.to_vec() });
         true
     }
@@ -68,15 +76,20 @@ impl Relays {
             let mut request = Vec::new();
             Bounced { kind: write.kind, is_guarded: false, user: write.principal, payload: &[] }
                 .write(&mut request);
+            let start = request.len();
             payload(&mut request);
-            self.pass_on(Caller { conn: Some(cx.conn), token }, &request);
+            if !self.pass_on(Caller { conn: Some(cx.conn), token }, &request) {
+                cx.write(write, token, |out| out.extend_from_slice(&request[start..]));
+            }
         } else {
             cx.write(write, token, payload);
         }
     }
 
     pub fn take(&mut self, ticket: u64) -> Option<(Caller, Vec<u8>)> {
-        self.held.remove(&ticket).inspect(|(_, request)| self.held_bytes -= request.len())
+        let (caller, request, _) = self.held.remove(&ticket)?;
+        self.held_bytes -= request.len();
+        Some((caller, request))
     }
 
     pub fn has_mail(&self) -> bool {
@@ -96,5 +109,21 @@ impl Relays {
         let one_in = self.exchange.as_ref().map_or(0, |exchange| exchange.one_in());
         self.reads = self.reads.wrapping_add(1);
         one_in > 0 && self.reads.is_multiple_of(one_in)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_lanes_share_the_memory_for_relays() {
+        let (exchange, budget) = (Arc::new(Exchange::new(2, || ())), Budget::new(1 << 20));
+        let [mut one, mut two] = [0, 1].map(|lane| Relays::new(lane, Some(exchange.clone()), budget.clone()));
+        let (caller, mut request) = (Caller { conn: None, token: 0 }, Vec::new());
+        Bounced { kind: 1, is_guarded: false, user: 0, payload: &[0; 100_000] }.write(&mut request);
+        assert!(one.pass_on(caller, &request) && !two.pass_on(caller, &request));
+        one.take(1);
+        assert!(two.pass_on(caller, &request));
     }
 }

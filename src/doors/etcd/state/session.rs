@@ -134,7 +134,7 @@ impl Connection {
     /// Whether the input must wait for a permit.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
         self.is_overdrawn = self.is_overdrawn && !cx.admits();
-        self.is_overdrawn
+        self.is_overdrawn || cx.has_spent_turn()
     }
 
     /// Explains why a call has timed out. Returns `None` for methods that may wait indefinitely.

@@ -1,6 +1,6 @@
 //! The memory that a connection holds.
 
-use quorate_door::Usage;
+use quorate_door::{Revoked, Usage};
 use quorate_wire::server::Memory;
 
 use crate::codec::http1::Http1;
@@ -15,6 +15,14 @@ use crate::state::web::{Route, Web};
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
+    pub fn holds(&mut self, pictures: &Revoked) -> bool {
+        self.conn.iter_mut().flat_map(|conn| conn.server.calls()).any(|(_, call)| match &call.phase {
+            Phase::Long(scan) => scan.picture.as_ref().is_some_and(|picture| pictures.contains(picture)),
+            Phase::Work(scan) => pictures.contains(&scan.picture),
+            _ => false,
+        })
+    }
+
     pub fn usage(&mut self) -> Usage {
         let Some(Connection { server, web, http1, watches, parked, .. }) = self.conn.as_deref_mut() else {
             return Usage::default();
@@ -46,7 +54,7 @@ fn of_call(call: &Call) -> Memory {
         + call.renewing as usize * 2 * size_of::<Renewal>();
     match &call.phase {
         Phase::Long(scan) => Memory { input, output: scan.memory() },
-        Phase::Work(_) => Memory { input, output: SCAN_BYTES },
+        Phase::Work(scan) => Memory { input, output: SCAN_BYTES + scan.walk.memory() },
         // A recipe has up to three keys that begin with its name.
         Phase::Recipe(recipe) => Memory {
             input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),

@@ -186,3 +186,24 @@ fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
     assert!(Registry::load(saved.as_bytes(), false).unwrap().has_target(&Change::DropService("web".into())));
     assert_eq!(Change::read("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
 }
+
+#[test]
+fn responses_from_other_datacenters_share_a_budget() {
+    use quorate_doors::probe::{Event, Step};
+    let (mut datacenters, budget) =
+        (Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap(), quorate_doors::Budget::new(1 << 20));
+    (datacenters.probe, datacenters.budget) = (config().world.map(|world| world.probe), budget.clone());
+    let (mut world, _) = with_tenant(Config { datacenters, ..config() });
+    for slot in 2..5 {
+        let conn = connect(&mut world, slot);
+        send(&mut world, conn, TENANT, "GET /v1/kv/a?dc=dc2", "");
+    }
+    world.settle();
+    let mut probes = PROBES.take();
+    for (nth, bytes, fits) in [(0, 450_000, true), (1, 50_000, false), (2, 20_000, true)] {
+        let step = probes[nth].talk.go_on(Event::Heard(&vec![0; bytes]));
+        assert_eq!(matches!(step, Step::Listen), fits, "{bytes}");
+    }
+    drop(probes);
+    assert_eq!(budget.used(), 0);
+}

@@ -4,6 +4,7 @@ mod bad;
 mod crowd;
 mod limits;
 mod locks;
+mod long;
 mod precheck;
 mod status;
 mod talks;

@@ -173,3 +173,20 @@ fn a_call_buffers_limited_input_while_its_token_is_looked_up() {
     let heard = client.grpc.hear(&w.take_bytes(client.conn), &mut Vec::new()).unwrap();
     assert!(heard.iter().any(|heard| matches!(heard, Heard::Ended(_, 14, _))));
 }
+
+#[test]
+fn a_list_of_leases_keeps_its_user_on_later_pages() {
+    use quorate_realms::kv::ops::{Grant, Op};
+    let mut w = world();
+    for lease in 1..=1500 {
+        w.jump(&Op::Grant(Grant { lease, ttl_s: 60 }).encode());
+        w.turn();
+    }
+    turn_on(&mut w);
+    let (response, code, _) =
+        Client::named(&mut w, 0, Some("CN=root")).call(&mut w, "/etcdserverpb.Lease/LeaseLeases", b"");
+    assert_eq!(
+        (code, quorate_wire::protobuf::fields(&response).filter(|field| field.0 == 2).count()),
+        (0, 1500)
+    );
+}

@@ -14,7 +14,7 @@ fn ask(w: &mut World, conn: ConnId, bytes: &[u8]) -> String {
     String::from_utf8_lossy(&w.take_bytes(conn)).into_owned()
 }
 
-fn post(path: &str, body: &str) -> Vec<u8> {
+pub(super) fn post(path: &str, body: &str) -> Vec<u8> {
     format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
 }
 

@@ -190,3 +190,18 @@ fn check_charges(holder: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) 
     client.tell(&mut world, &out);
     assert_eq!((held(), &world.net.closed[..]), (0, &[client.conn][..]));
 }
+
+#[test]
+fn a_turn_parses_few_large_transactions() {
+    let mut world = world();
+    let (mut client, mut out, mut nested) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
+    put_bytes(&mut nested, 4, &pair(b"", &pair(&pair(b"k", b""), b"")).repeat(20));
+    for _ in 0..40 {
+        client.grpc.call(&mut out, "/etcdserverpb.KV/Txn", &pair(b"", &nested).repeat(20));
+    }
+    world.logged.clear();
+    world.bytes(client.conn, &out);
+    world.turn();
+    assert!((1..10).contains(&world.logged.len()), "{}", world.logged.len());
+    assert_eq!(codes(client.tell(&mut world, b"")), [0; 40]);
+}

@@ -26,7 +26,7 @@ impl Connections {
             self.pause(conn, true, net);
         }
         // Much input can arrive between two turns, and it can grow when it is parsed.
-        self.measure(doors, conn);
+        self.measure(doors, conn, net);
         self.make_room(doors, net);
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, work};
-use quorate_doors::{Doors, NOBODY, Usage};
+use quorate_doors::{Doors, NOBODY, Revoked, Usage};
 
 use super::{Connections, find};
 use crate::account::{Abandoned, Account, DEFAULT_LIMIT};
@@ -28,6 +28,7 @@ pub(in crate::edge) struct Memory {
     /// A connection has closed since the last search for abandoned reads.
     pub has_closed: bool,
     search_at: Nanos,
+    pub revoked: Option<Arc<Revoked>>,
 }
 
 impl Memory {
@@ -39,6 +40,7 @@ impl Memory {
             abandoned: Abandoned::new(reads).into(),
             has_closed: false,
             search_at: Nanos(0),
+            revoked: None,
         }
     }
 
@@ -53,11 +55,11 @@ impl Memory {
 
 impl Connections {
     /// Updates what a connection holds: its session's memory, its input and its output.
-    pub(super) fn measure(&mut self, doors: &mut Doors, conn: ConnId) {
+    pub(super) fn measure(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let mut usage =
             connection.session.as_mut().map(|session| doors.usage(session, conn)).unwrap_or_default();
-        usage.requests += connection.inbox.capacity();
+        usage.requests += connection.inbox.capacity() + net.tls_bytes(conn);
         usage.responses += connection.link.capacity() + connection.sending_capacity;
         self.memory.usage = self.memory.usage + usage - std::mem::replace(&mut connection.usage, usage);
     }
@@ -87,6 +89,21 @@ impl Connections {
                 net,
             );
             clients.push((held - bytes, connections));
+        }
+    }
+
+    /// Closes the connections that hold revoked pictures.
+    pub(super) fn close_revoked(&mut self, doors: &mut Doors, net: &mut impl Net) {
+        let Some(pictures) = self.memory.revoked.take() else { return };
+        self.work += self.open * work::RECORD;
+        for slot in 0..self.slots.len() {
+            let session = self.slots[slot].as_mut().and_then(|connection| connection.session.as_mut());
+            if session.is_some_and(|session| doors.holds(session, &pictures))
+                && let Some(conn) = self.conn_at(slot)
+            {
+                self.counters.cut_crowded.add(1);
+                self.cut(doors, conn, "--memory is used up, and its long read keeps old data in memory", net);
+            }
         }
     }
 

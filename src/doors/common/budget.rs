@@ -1,0 +1,68 @@
+//! Limits memory that clients cause, but that belongs to no connection of an edge.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Only charges up to this size may use the last eighth of a budget, so large ones cannot block all others.
+const SMALL: usize = 64 << 10;
+
+/// A number of bytes that threads share. A clone refers to the same bytes. The default has no limit.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    limit: usize,
+    used: Arc<AtomicUsize>,
+}
+
+/// Bytes that are taken from a budget until this value is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    budget: Budget,
+    bytes: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Budget {
+        Budget::new(usize::MAX)
+    }
+}
+
+impl Budget {
+    pub fn new(limit: usize) -> Budget {
+        Budget { limit, used: Arc::default() }
+    }
+
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Starts a charge of zero bytes.
+    pub fn charge(&self) -> Charge {
+        Charge { budget: self.clone(), bytes: 0 }
+    }
+}
+
+impl Charge {
+    /// Returns false, and changes nothing, if the budget has no room.
+    #[must_use]
+    pub fn grow_to(&mut self, bytes: usize) -> bool {
+        let (Budget { limit, used }, more) = (&self.budget, bytes.saturating_sub(self.bytes));
+        let limit = limit - if bytes > SMALL { limit / 8 } else { 0 };
+        let add = |used: usize| Some(used + more).filter(|sum| *sum <= limit);
+        let fits = more == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        if fits {
+            self.bytes += more;
+        }
+        fits
+    }
+
+    /// Moves the bytes to a new charge.
+    pub fn take(&mut self) -> Charge {
+        std::mem::replace(self, self.budget.charge())
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
