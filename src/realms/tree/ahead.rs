@@ -64,7 +64,7 @@ impl Tree {
             && let Ok((_, code, record)) = precheck::open_record(record)
         {
             let change = |path: &[u8]| {
-                [path, paths::split(path).0].into_iter().for_each(|path| self.want_node(path, wants))
+                [path, paths::split(path).0].into_iter().for_each(|path| want_node(path, leaves))
             };
             return match code {
                 op::MULTI => {

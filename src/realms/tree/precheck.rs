@@ -112,7 +112,8 @@ impl Tree {
             place.part = record.len() - parts.rest().len();
             place.bytes += self.store.work.since(reading);
             *visits = visits.saturating_sub(1 + self.store.work.visits_since(reading));
-            if *visits == 0 {
+            if *visits == 0 || self.store.tables[table::NODES].should_pause() {
+                *visits = 0;
                 return Ok(false);
             }
         }

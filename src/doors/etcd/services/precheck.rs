@@ -80,6 +80,10 @@ impl Session {
         if !needs_precheck {
             return self.execute(door, cx, stream, method, message);
         }
+        if method == Txn {
+            // The check parses the request, in which a step takes at least five bytes.
+            cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND);
+        }
         let (kind, payload) = command(door, method, message)?;
         cx.precheck(&Write { kind, ..kv_write(cx.user) }, PRECHECK | u64::from(stream), &payload);
         self.hold_for_precheck(stream, message, false);
