@@ -82,10 +82,10 @@ impl<'a> Parser<'a> {
                     None => return self.wants("\"=\", \"{\" or a label"),
                 }
             };
-            let is_labelled = !labels.is_empty();
+            let label_count = labels.len();
             let value =
                 labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
-            put(&mut items, name, value, is_labelled);
+            put(&mut items, name, value, label_count);
             self.space()?;
             self.take(",");
         }
@@ -202,12 +202,11 @@ fn number(word: &str) -> Option<Number> {
 }
 
 /// Inserts an item. If the name repeats, labelled blocks are merged by label and other blocks form a list.
-fn put(items: &mut Map<String, Value>, name: String, value: Value, is_labelled: bool) {
+fn put(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
     match (items.get_mut(&name), value) {
-        (Some(Value::Object(there)), Value::Object(more)) if is_labelled => {
+        (Some(Value::Object(there)), Value::Object(more)) if label_count > 0 => {
             for (label, value) in more {
-                let is_object = value.is_object();
-                put(there, label, value, is_object);
+                put(there, label, value, label_count - 1);
             }
         }
         (Some(there @ Value::Object(_)), value @ Value::Object(_)) => {

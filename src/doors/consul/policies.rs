@@ -45,7 +45,15 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
 /// Collects labeled blocks from an object or an array of objects.
 fn blocks(value: &Value) -> Vec<(&String, &Value)> {
     match value {
-        Value::Object(all) => all.iter().collect(),
+        Value::Object(all) => {
+            let mut blocks = Vec::new();
+            for (label, value) in all {
+                // A repeated label has a list of blocks. All of them count, so that a denial wins.
+                let repeated = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+                blocks.extend(repeated.iter().map(|block| (label, block)));
+            }
+            blocks
+        }
         Value::Array(all) => all.iter().flat_map(blocks).collect(),
         _ => Vec::new(),
     }
@@ -133,5 +141,11 @@ mod tests {
             assert!(given.starts_with(why), "{given}");
         }
         assert_eq!(compiled(&everything("write")).unwrap().len(), 10);
+    }
+
+    #[test]
+    fn a_later_rule_does_not_replace_a_denial() {
+        let rules = compiled(r#"key "a" { policy = "deny" } key "a" { policy = "write" }"#).unwrap();
+        assert!(rules.contains(&(On::Key, "a".into(), true, Word::Deny)));
     }
 }
