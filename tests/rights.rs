@@ -278,6 +278,25 @@ fn without_configured_rights_data_and_changes_need_the_admin_token() {
     assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
 }
 
+/// Regression: a process at the admin port of a stopped node received `QUORATE_ADMIN_TOKEN` from any command.
+#[test]
+fn a_command_does_not_send_the_admin_token() {
+    let impostor = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (at, (requests, received)) = (impostor.local_addr().unwrap().to_string(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        for mut stream in impostor.incoming().flatten() {
+            let (mut request, body) = ([0; 4096], r#"{"error":"no","token_file":"/none","nonce":"1"}"#);
+            let length = stream.read(&mut request).unwrap();
+            requests.send(String::from_utf8_lossy(&request[..length]).into_owned()).unwrap();
+            write!(stream, "HTTP/1.1 403 Forbidden\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        }
+    });
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(["status", "--admin", &at]).env("QUORATE_ADMIN_TOKEN", "lasting").output().unwrap();
+    let requests: String = received.try_iter().collect();
+    assert!(requests.contains("Bearer proof.1.") && !requests.contains("lasting"), "{requests}");
+}
+
 /// Regression: a process on loopback, where no limit per address applies, could take all connections and keep other clients out.
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {

@@ -52,10 +52,14 @@ keys! {
         /// The cluster's name: 32 hexadecimal digits, drawn at random once and the same on every node. A cluster of one node
         /// draws its own.
         pub cluster: String,
-        /// The founding members with their peer addresses, this node among them, as ID=ADDR:PORT or ID=HOST:PORT [default:
-        /// this node alone]
+        /// The founding members with their peer addresses, this node among them, as ID=ADDR:PORT or ID=HOST:PORT. A node that
+        /// joins lists the current members [default: this node alone]
         #[arg(value_delimiter = ',')]
         pub members: Vec<String>,
+        /// Peer addresses of current members, as ADDR:PORT or HOST:PORT. This node asks them for the keys of members that it does
+        /// not know, and believes them [default: the addresses in `members` while this node joins, and none afterwards]
+        #[arg(value_delimiter = ',')]
+        pub trusted_peers: Vec<String>,
         /// Where this node listens for peers [default: this node's address in `members`]
         pub peer: SocketAddr,
         /// File with the cluster's secret, by which members authenticate each other where their links do not use TLS: 16 bytes or
@@ -154,6 +158,8 @@ pub struct Config {
     pub members: Vec<(NodeId, String)>,
     /// Those of them that have no vote.
     pub learners: Vec<NodeId>,
+    /// Peer addresses whose nodes may confirm the keys of members.
+    pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
     /// The addresses of doors, including the admin door, that are enabled only by default. If such a port is in use, the node
     /// starts without that door.
@@ -276,6 +282,10 @@ impl Args {
         if !members.is_empty() && own.is_none() {
             return Err(bad("members", format!("node {node} is not among them; add {node}=ADDRESS:PORT")));
         }
+        let trusted_peers = self.trusted_peers.clone().unwrap_or_default();
+        if let Some(text) = trusted_peers.iter().find(|at| !quorate_base::Member::can_be_at(at)) {
+            return Err(bad("trusted-peers", format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400")));
+        }
         let peer = self.peer.or(own.and_then(|at| at.parse().ok()));
         if let (Some(name), None) = (own, peer) {
             return Err(bad("peer", format!("{name} is not an address to listen on; pass ADDRESS:PORT")));
@@ -355,6 +365,7 @@ impl Args {
             cluster,
             members,
             learners: Vec::new(),
+            trusted_peers,
             listen,
             unasked: Vec::new(),
             listen_unix: Vec::new(),

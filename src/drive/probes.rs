@@ -185,8 +185,8 @@ fn connect(
     for to in all {
         if !reach.allows(to.ip()) {
             last.0 = format!(
-                "dial {kind} {to}: a check that another host has registered may not connect to this address; register it on \
-                 the server's host, with agent:write if ACLs are on"
+                "dial {kind} {to}: this check may not connect to this address; register it on the server's host with \
+                 agent:write, or without ACLs, with the admin token, or enable loopback checks"
             );
             continue;
         }

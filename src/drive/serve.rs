@@ -110,6 +110,10 @@ pub fn serve_with(
         core.peers.listen_at(at.port());
     }
     core.peers.find_by(Box::new(Resolver::start().map_err(StartError::Thread)?));
+    match config.trusted_peers.is_empty() {
+        true => core.peers.trust_while_joining(config.members.iter().map(|(_, at)| at.clone()).collect()),
+        false => core.peers.trust(config.trusted_peers.clone()),
+    }
     if config.by_host.is_some() {
         core.peers.know_by_host();
     }

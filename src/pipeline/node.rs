@@ -224,7 +224,7 @@ impl Core {
         let me = MemberId { id: node, incarnation };
         let mut peers = Peers::new(me, cluster, standing, peer_from_order, peer_to_order);
         // Other nodes may connect before order's first turn.
-        peers.know(Roll(order.replica().config().clone()), order.replica().keys());
+        peers.know(Roll::of(order.replica()), order.replica().keys());
         let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
         let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);
         Ok((Core { peers, order, store, apply, last_turns: LastTurns::default() }, ends, operator))

@@ -8,8 +8,10 @@
 
 mod counters;
 mod dir_key;
+mod guests;
 mod inlet;
 mod link;
+mod lookups;
 mod members;
 mod proof;
 mod questions;
@@ -30,14 +32,16 @@ pub use questions::{Asked, DOUBT, Desk, Question, take_answer};
 use quorate_base::ports::{Ended, Names, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
 use quorate_observe::{Audit, Throttle};
-use quorate_replica::{Hello, Msg, Standing};
+use quorate_replica::{Hello, KeyReport, Msg, Standing};
 pub use roll::Roll;
 pub use secrets::Secrets;
 use trips::Trips;
 
 use crate::lane::{self, Rx, Tx};
+use crate::peer::guests::Guests;
 use crate::peer::inlet::{Inlet, calls};
 use crate::peer::link::{Link, LinkState};
+use crate::peer::lookups::Lookups;
 use crate::strangers::Strangers;
 
 /// Order to peer.
@@ -57,6 +61,10 @@ pub enum PeerIn {
         roll: Roll,
         keys: Vec<(MemberId, Fingerprint)>,
     },
+    /// Ask the nodes at these members' addresses, and the trusted peers, for keys.
+    LookUpKeys(Vec<(NodeId, String)>),
+    /// Close the connections from this node.
+    Disconnect(NodeId),
     /// This node stops for good: it tells the other members.
     Leave,
 }
@@ -66,8 +74,10 @@ pub enum PeerIn {
 pub enum PeerOut {
     Message {
         from: MemberId,
+        key: Option<Fingerprint>,
         msg: Msg,
     },
+    Keys(KeyReport),
     /// A node of this cluster has connected to this node; its messages follow.
     Hello {
         from: MemberId,
@@ -116,7 +126,7 @@ pub struct Peers {
     throttle: Throttle<Option<IpAddr>>,
     /// The newest call of each caller; the last caller is at the end. An older call is refused: it is stale, or comes from a data
     /// directory that was put back to an old copy.
-    latest_calls: Vec<(MemberId, (BootCount, u64))>,
+    latest_calls: Vec<(MemberId, (BootCount, u64), Option<Fingerprint>)>,
     /// Connections made in this boot.
     calls: u64,
     tokens: u64,
@@ -133,6 +143,8 @@ pub struct Peers {
     proofs: Proofs,
     /// The keys that members must have.
     keys: Vec<(MemberId, Fingerprint)>,
+    lookups: Lookups,
+    guests: Guests,
     /// Resolves members' host names.
     names: Option<Box<dyn Names>>,
     /// Certificates name members' hosts, not their ids.
@@ -167,6 +179,7 @@ impl Peers {
             calls: 0,
             tokens: 0,
             links_opened: 0,
+            guests: Guests::new(tx.room()),
             rx,
             tx,
             backlog: Default::default(),
@@ -175,6 +188,7 @@ impl Peers {
             paused: false,
             proofs: Proofs::default(),
             keys: Vec::new(),
+            lookups: Lookups::default(),
             names: None,
             by_host: false,
             roll: Roll::default(),
@@ -220,10 +234,13 @@ impl Peers {
             NetEvent::Sent { .. } => false,
             _ => true,
         };
+        if self.on_lookup_event(event, net) {
+            return true;
+        }
         match event {
             NetEvent::Accepted { conn, at: quorate_base::ports::Listener::PEERS, by, from } => {
                 let address = Some(from.ip());
-                self.inlets.insert(*conn, Inlet { by: by.clone(), address, ..Inlet::default() });
+                self.inlets.insert(*conn, Inlet { by: by.clone(), address, since: now, ..Inlet::default() });
                 if let Some(oldest) = self.strangers.admit(now, *conn) {
                     self.inlets.remove(&oldest);
                     net.close(oldest);
@@ -270,7 +287,11 @@ impl Peers {
                         }
                         inlet.answer(*conn, net);
                         let page = inlet.page.take();
+                        let is_guest = inlet.from.is_some_and(|from| self.is_guest(from));
                         self.inlets.insert(*conn, inlet);
+                        if is_guest {
+                            self.evict_guests(net);
+                        }
                         page.into_iter().for_each(|page| self.hand_on(*conn, page));
                     }
                     Err(why) => {
@@ -401,6 +422,7 @@ impl Peers {
     }
 
     fn notify_order(&mut self, news: PeerOut) {
+        self.guests.parcels += 1;
         if self.backlog.is_empty() && self.tx.room() > 0 {
             self.tx.send(news);
         } else {
@@ -445,6 +467,8 @@ impl Peers {
                     self.end_impostors(net);
                     self.meet(now, others, net);
                 }
+                PeerIn::LookUpKeys(members) => self.look_up(now, members, net),
+                PeerIn::Disconnect(id) => self.disconnect(id, net),
                 PeerIn::Leave => {
                     let all: Vec<NodeId> = self.links.keys().copied().collect();
                     all.into_iter().for_each(|id| self.post(id, &Msg::Leaving, 0));
@@ -457,7 +481,8 @@ impl Peers {
         }
         let turn = self.flush(now, net);
         let retry = if self.backlog.is_empty() { Nanos::MAX } else { now.plus(lane::RETRY) };
-        Turn { deadline: turn.deadline.min(self.strangers.deadline()).min(retry), ..turn }
+        let timeout = self.lookups.expire(now, net).min(self.strangers.deadline());
+        Turn { deadline: turn.deadline.min(timeout).min(retry), ..turn }
     }
 
     fn post(&mut self, to: NodeId, msg: &Msg, links_seen: u64) {
@@ -545,7 +570,7 @@ impl Peers {
     }
 
     pub fn awaits_sent(&self) -> bool {
-        self.behind
+        self.behind || self.lookups.awaits_sent()
     }
 
     /// Whether the link to this node is up.

@@ -26,7 +26,6 @@ pub(super) type ConfigPoint = (Epoch, Index);
 pub(super) struct Shown {
     pub place: ConfigPoint,
     pub role: Option<Role>,
-    pub received_at: Nanos,
     /// The configuration itself, if the node was a member when it sent it.
     pub config: Option<Membership>,
     /// It does not name this node.
@@ -83,13 +82,19 @@ impl Replica {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
+        // A removed member may have the last copy of a lost batch. The batch's hash can be forged, so the operator must trust it.
+        let is_repair = matches!(msg, Msg::Have { batch } if self.log.mends(batch));
+        if is_repair && (!self.verifies_keys() || self.is_trusted_peer(now, sender)) {
+            return true;
+        }
+        if let Err(why) = self.check_key(now, sender, msg) {
+            return self.ignore_unconfirmed(now, sender, why);
+        }
         let campaigns = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
         let may = |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !campaigns);
         if matches!(msg, Msg::Membership { .. })
             || may(self.config().role(sender))
             || may(self.role_in_force(sender))
-            // A batch that matches a lost slot is verified by its hash, so any sender may supply it.
-            || matches!(msg, Msg::Have { batch } if self.log.mends(batch))
         {
             return true;
         }
@@ -113,11 +118,14 @@ impl Replica {
             return true;
         }
         if may(self.claimed_role(sender)) {
-            return self.ignore(now, sender, || {
-                "it claims to be a new member, and no known member has confirmed that yet; if you have not added it, replace \
-                 the peer secret or revoke its certificate"
-                    .into()
-            });
+            let why = "it claims to be a new member, and no known member has confirmed that. If you have added it, restart this \
+                       node with its peer address in `trusted-peers`. Otherwise replace the peer secret or revoke its certificate";
+            return self.ignore_unconfirmed(now, sender, why);
+        }
+        if is_repair {
+            let why = "it offers a batch that this node has lost, but is not a member. If no member has a copy and you trust it, \
+                       restart this node with its peer address in `trusted-peers`";
+            return self.ignore_unconfirmed(now, sender, why);
         }
         if campaigns {
             self.show_membership(sender.id);
@@ -163,6 +171,15 @@ impl Replica {
             self.out
                 .push(Effect::Tell(format!("ignoring node {sender}: {} (messages ignored: {count})", why())));
         }
+        false
+    }
+
+    /// Like `ignore`, and asks for a confirmation. It logs only if that is overdue, because every new member begins unconfirmed.
+    fn ignore_unconfirmed(&mut self, now: Nanos, sender: MemberId, why: &str) -> bool {
+        if self.inquire(now) {
+            return self.ignore(now, sender, || why.into());
+        }
+        self.counts.strangers += 1;
         false
     }
 
@@ -217,7 +234,7 @@ impl Replica {
     ) {
         let lacks_me = !config.names(self.member_id());
         let (role, kept) = (config.role(sender), self.is_in_force(sender).then(|| config.clone()));
-        self.note_shown(sender, Shown { place, role, received_at: now, config: kept, lacks_me });
+        self.note_shown(sender, Shown { place, role, config: kept, lacks_me });
         self.notice_removal();
         if place > self.config_place().max(self.admission.newest_shown.0)
             && config.names(sender)

@@ -1,30 +1,51 @@
-//! Verifies a node's claim to be a member that this node does not know yet.
+//! Verifies a node's claim to be a member. Once the cluster records keys, the node's own word never counts.
 //!
-//! This node asks the members that it knows for their configurations. They have proved their keys, so their answers count:
+//! | the sender is | its key must be |
+//! |---|---|
+//! | a member with a recorded key | that key |
+//! | a member without a recorded key | the one that this node gets when it dials the member's address |
+//! | unknown to this node | in the newer configuration of a known member, or in the report of a trusted peer |
+//! | anyone, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
 //!
-//! - If one of them has a newer configuration with the node and its key, the claim is *confirmed*.
-//! - If a majority of the voters has no newer configuration, the claim is false, because every change needs one of them.
-//! - Otherwise the known members may all have been replaced, and the new ones may need this node for a majority. After a timeout,
-//!   and only while it has no leader, this node votes for the node and follows it. It rejects its requests for data.
+//! A *trusted peer* is an address that the operator has configured. If nobody confirms a key, this node logs that and waits.
 
-use quorate_base::{Epoch, Member, MemberId, Nanos, NodeId, Role};
+use quorate_base::{Epoch, Fingerprint, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
-use crate::core::Replica;
+use crate::core::{Effect, Replica};
 
-/// The time that the members have for their answers, and the time after which those expire, in election timeouts.
+/// The time that other nodes have for their responses, and the time after which those expire, in election timeouts.
 const ANSWER_WITHIN: u64 = 2;
 const INQUIRY_LASTS: u64 = 10;
+
+/// Builds that do not know this feature level neither confirm new members nor verify them.
+const LEVEL: u16 = 4;
+
+/// The response from an address that this node has dialled. Release 0.3.0 reports no keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyReport {
+    /// The key of the node at a member's address.
+    Member { id: NodeId, address: String, key: Option<Fingerprint> },
+    /// The key of a trusted peer, and the members that it knows. It reports no members while it joins.
+    Trusted { address: String, key: Option<Fingerprint>, members: Membership },
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Claims {
     inquiry: Option<Inquiry>,
-    /// The new member that this node has accepted as the leader of this epoch. It stays accepted while this node replays the
-    /// configurations before its addition.
-    leader: Option<(MemberId, Epoch)>,
+    /// The new member that this node has accepted as the leader of this epoch, and its key. It stays accepted while this node
+    /// replays the configurations before its addition.
+    leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
+    has_joined: bool,
+    /// Whether any trusted peer has reported keys. `None` until one has responded.
+    cluster_has_keys: Option<bool>,
+    /// The time of the latest report of each trusted peer, its key and its members.
+    trusted: Vec<(String, Nanos, Option<Fingerprint>, Membership)>,
+    /// The keys at the addresses of the members without a recorded key.
+    dialled: Vec<(NodeId, String, Option<Fingerprint>)>,
 }
 
-/// A round of requests for the members' configurations.
+/// A round of requests for configurations and keys.
 #[derive(Clone, Copy, Debug)]
 struct Inquiry {
     began_at: Nanos,
@@ -32,9 +53,137 @@ struct Inquiry {
 }
 
 impl Replica {
+    /// Whether this node is no founder, and its log has not yet reached a configuration with its incarnation.
+    pub fn is_joining(&self) -> bool {
+        !self.admission.claims.has_joined
+    }
+
+    /// Whether this node verifies the keys of other nodes. It cannot in a cluster that records none.
+    pub fn verifies_keys(&self) -> bool {
+        match self.is_joining() {
+            true => self.admission.claims.cluster_has_keys != Some(false),
+            false => self.config().has_keys(),
+        }
+    }
+
+    /// Handles a response to `Effect::LookUpKeys`.
+    pub fn on_key_report(&mut self, now: Nanos, report: KeyReport) {
+        let claims = &mut self.admission.claims;
+        match report {
+            KeyReport::Member { id, address, key } => {
+                let found = (id, address, key);
+                if !claims.dialled.contains(&found) {
+                    claims.dialled.retain(|old| (old.0, &old.1) != (id, &found.1));
+                    claims.dialled.push(found);
+                    self.out.push(Effect::Disconnect(id));
+                    self.update_claims();
+                }
+            }
+            KeyReport::Trusted { address, key, members } => {
+                let has_keys = (!members.members().is_empty()).then(|| members.has_keys());
+                claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
+                claims.trusted.retain(|(old, ..)| *old != address);
+                claims.trusted.push((address, now, key, members));
+            }
+        }
+    }
+
+    /// At the start: a founder has its configuration from the operator.
+    pub(super) fn recognize_founder(&mut self) {
+        let me = self.member_id();
+        self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(me));
+    }
+
+    /// Forgets what the log now records, so that it does not outlast a member's removal.
+    pub(super) fn update_claims(&mut self) {
+        let mut claims = std::mem::take(&mut self.admission.claims);
+        let records = |config: &Membership, node: MemberId| {
+            config.member(node.id).is_some_and(|member| member.incarnation == node.incarnation)
+        };
+        claims.has_joined |= self.log.configs().iter().any(|(_, config)| records(config, self.member_id()));
+        claims.leader.take_if(|(leader, ..)| claims.has_joined && records(self.config(), *leader));
+        claims.dialled.retain(|(id, address, _)| {
+            self.members_without_keys().any(|member| member.id == *id && member.address == *address)
+        });
+        self.admission.claims = claims;
+    }
+
     /// Whether a configuration in force in this log names the node.
     pub(super) fn is_in_force(&self, node: MemberId) -> bool {
         self.config().names(node) || self.role_in_force(node).is_some()
+    }
+
+    /// The members of all configurations in force, beginning with the newest.
+    fn members_in_force(&self) -> impl Iterator<Item = &Member> {
+        let since = self.log.config_of(self.commit).0;
+        let configs = self.log.configs().iter().rev().take_while(move |(at, _)| *at >= since);
+        configs.flat_map(|(_, config)| config.members())
+    }
+
+    fn members_without_keys(&self) -> impl Iterator<Item = &Member> {
+        self.members_in_force().filter(|member| member.key.is_none() && member.id != self.options.me)
+    }
+
+    /// Whether the node is a member in this log, and has proved that member's key.
+    pub(super) fn has_member_key(&self, node: MemberId) -> bool {
+        let key = self.incarnations.key(node);
+        let is_at_address = |member: &Member| {
+            self.admission.claims.dialled.iter().any(|(id, address, found)| {
+                *id == member.id && *address == member.address && (found.is_none() || *found == key)
+            })
+        };
+        self.members_in_force()
+            .filter(|member| member.id == node.id && member.is(node.incarnation))
+            .any(|member| if member.key.is_some() { member.key == key } else { is_at_address(member) })
+    }
+
+    /// Checks the key of a sender that this log names, or of any sender while this node joins. The error is for the operator.
+    pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
+        if !self.verifies_keys() {
+            return Ok(());
+        }
+        if self.is_joining() {
+            if !self.is_trusted(now, sender) {
+                return Err(
+                    "this node is joining, and no member has confirmed the sender's key; list the peer addresses of \
+                            current members in `members` or `trusted-peers`, and check that this node reaches them",
+                );
+            }
+            self.note_new_leader(sender, msg);
+        } else if !self.has_member_key(sender) && self.is_in_force(sender) && !self.is_new_leader(sender) {
+            return Err(
+                "the node at that member's address has another key, or does not respond; check the address",
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether the node is the accepted leader, or a trusted peer has recently reported its key.
+    fn is_trusted(&self, now: Nanos, node: MemberId) -> bool {
+        let confirms = |(_, at, _, members): &(_, Nanos, _, Membership)| {
+            let key = members.member(node.id).and_then(|member| member.key);
+            now.since(*at) < self.inquiry_lasts() && key.is_some() && key == self.incarnations.key(node)
+        };
+        self.is_new_leader(node) || self.admission.claims.trusted.iter().any(confirms)
+    }
+
+    /// Whether the node itself has recently responded at the address of a trusted peer.
+    pub(super) fn is_trusted_peer(&self, now: Nanos, node: MemberId) -> bool {
+        let mut recent =
+            self.admission.claims.trusted.iter().filter(|(_, at, ..)| now.since(*at) < self.inquiry_lasts());
+        recent.any(|(_, _, key, _)| key.is_some() && *key == self.incarnations.key(node))
+    }
+
+    fn is_new_leader(&self, node: MemberId) -> bool {
+        self.admission.claims.leader == Some((node, self.incarnations.key(node), self.promised()))
+    }
+
+    fn note_new_leader(&mut self, sender: MemberId, msg: &Msg) {
+        if matches!(msg, Msg::Append(_) | Msg::Offer { leads: true, .. })
+            && let Some(epoch) = msg.epoch().filter(|epoch| *epoch >= self.promised())
+        {
+            self.admission.claims.leader = Some((sender, self.incarnations.key(sender), epoch));
+        }
     }
 
     /// The node's role in a newer configuration that it has shown itself.
@@ -46,7 +195,8 @@ impl Replica {
     pub(super) fn confirmed_roles(&self, node: MemberId) -> impl Iterator<Item = Role> {
         self.incarnations.all_shown().filter_map(move |(by, shown)| {
             let member = shown.config.as_ref()?.member(node.id)?;
-            let has_key = member.key.is_none() || member.key == self.incarnations.key(node);
+            let has_key =
+                member.key.map_or(!self.verifies_keys(), |key| Some(key) == self.incarnations.key(node));
             let counts = shown.place > self.config_place() && self.is_in_force(by);
             (counts && member.is(node.incarnation) && has_key).then_some(member.role)
         })
@@ -64,57 +214,53 @@ impl Replica {
             matches!(msg, Msg::Ask { .. } | Msg::Need { .. } | Msg::Want { .. } | Msg::Pull { .. });
         let is_admitted = self.confirmed_roles(sender).any(|role| may(Some(role)))
             || may(self.claimed_role(sender)) && self.accepts_claim(now, sender) && !wants_data;
-        if is_admitted
-            && matches!(msg, Msg::Append(_) | Msg::Offer { leads: true, .. })
-            && let Some(epoch) = msg.epoch().filter(|epoch| *epoch >= self.promised())
-        {
-            self.admission.claims.leader = Some((sender, epoch));
+        if is_admitted {
+            self.note_new_leader(sender, msg);
         }
         is_admitted
     }
 
-    /// Asks the members about an unconfirmed claim. Returns whether this node has to accept it without a confirmation.
+    /// Whether this node accepts a claim that no known member has confirmed. Asks the members about it, if necessary.
     pub(super) fn accepts_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
-        if self.admission.claims.leader == Some((sender, self.promised())) {
+        if self.is_trusted(now, sender) {
             return true;
         }
-        let began_at = self.inquire(now);
-        // A joining node knows no keys, so it cannot tell members from others.
-        !self.config().has_keys()
-            || now.since(began_at).0 >= ANSWER_WITHIN * self.options.timing.patience.0
-                && !self.is_leader_alive(now)
-                && !self.is_config_current(began_at)
+        let is_overdue = self.inquire(now);
+        !self.verifies_keys() || is_overdue && !self.is_leader_alive(now) && self.has_old_voter()
     }
 
-    /// Whether a majority of the voters has reported since then that it has no newer configuration.
-    fn is_config_current(&self, since: Nanos) -> bool {
-        let agrees = |voter: &&Member| {
-            let voter = MemberId { id: voter.id, incarnation: voter.incarnation };
-            let shown = self.incarnations.shown(voter).filter(|shown| shown.received_at >= since);
-            // A snapshot gives the same configuration a later place.
-            voter == self.member_id()
-                || shown.is_some_and(|shown| {
-                    shown.place <= self.config_place() || shown.config.as_ref() == Some(self.config())
-                })
+    /// Whether a voter runs release 0.3.0 or older. It cannot confirm a claim, and it accepts any claim itself.
+    fn has_old_voter(&self) -> bool {
+        let is_old = |voter: &Member| {
+            let node = MemberId { id: voter.id, incarnation: voter.incarnation };
+            (1..LEVEL).contains(&self.incarnations.newest(node)) && self.has_member_key(node)
         };
-        self.config().voters().filter(agrees).count() >= self.config().majority()
+        self.level < LEVEL && self.config().voters().any(is_old)
+    }
+
+    fn inquiry_lasts(&self) -> Nanos {
+        Nanos(INQUIRY_LASTS * self.options.timing.patience.0)
     }
 
     fn inquiry(&self, now: Nanos) -> Option<Inquiry> {
-        let lasts = Nanos(INQUIRY_LASTS * self.options.timing.patience.0);
-        self.admission.claims.inquiry.filter(|inquiry| now.since(inquiry.began_at) < lasts)
+        self.admission.claims.inquiry.filter(|inquiry| now.since(inquiry.began_at) < self.inquiry_lasts())
     }
 
-    /// Requests the members' configurations, at most once per heartbeat. Returns the time at which the inquiry began.
-    fn inquire(&mut self, now: Nanos) -> Nanos {
+    /// Requests configurations and keys, at most once per heartbeat. Returns whether the responses are overdue.
+    pub(super) fn inquire(&mut self, now: Nanos) -> bool {
         let Inquiry { began_at, repeat_at } =
             self.inquiry(now).unwrap_or(Inquiry { began_at: now, repeat_at: now });
         if now >= repeat_at {
             let repeat_at = now.plus(self.options.timing.heartbeat);
             self.admission.claims.inquiry = Some(Inquiry { began_at, repeat_at });
             (0..self.peers.len()).for_each(|at| self.send(self.peers[at].id, Msg::AskMembership));
+            if self.verifies_keys() {
+                let members = self.members_without_keys().filter(|_| !self.is_joining());
+                let members = members.map(|member| (member.id, member.address.clone())).collect();
+                self.out.push(Effect::LookUpKeys { members });
+            }
         }
-        began_at
+        now.since(began_at).0 >= ANSWER_WITHIN * self.options.timing.patience.0
     }
 
     /// Repeats the request of the current inquiry on a new connection.

@@ -67,6 +67,12 @@ pub enum Effect {
     Drop(Index),
     /// Discard what was fetched of this snapshot. A file for it that the disk had before stays.
     Discard(Index),
+    /// Dial these members and the trusted peers, and pass their responses to `on_key_report`.
+    LookUpKeys {
+        members: Vec<(NodeId, String)>,
+    },
+    /// Close the connections from this node. It then sends again what was ignored before its key was known.
+    Disconnect(NodeId),
     /// A line for the operator's log.
     Tell(String),
     /// A problem that the operator must see. The node keeps trying.
@@ -177,6 +183,7 @@ impl Replica {
             options,
         };
         replica.reset_election_timer(now);
+        replica.recognize_founder();
         replica.update_peers(now);
         if replica.config().is_alone(replica.member_id()) {
             replica.timer.expire_at(now); // A single voter does not wait for a leader.

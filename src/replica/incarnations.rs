@@ -49,6 +49,11 @@ impl Incarnations {
         self.0.iter().filter_map(|(node, known)| Some((*node, known.shown.as_ref()?)))
     }
 
+    /// The newest feature level that its build knows, or 0 if it has not connected.
+    pub fn newest(&self, node: MemberId) -> u16 {
+        self.0.get(&node).map_or(0, |known| known.newest)
+    }
+
     pub fn key(&self, node: MemberId) -> Option<Fingerprint> {
         self.0.get(&node)?.key
     }
@@ -98,12 +103,19 @@ impl Replica {
         self.incarnations.0.entry(node).or_default()
     }
 
-    /// A node has connected. Returns an error if its messages are refused.
-    pub fn on_hello(&mut self, node: MemberId, standing: Standing) -> Result<(), String> {
+    /// A node has connected, and has proved this key. Returns an error if its messages are refused.
+    pub fn on_hello(
+        &mut self,
+        node: MemberId,
+        standing: Standing,
+        key: Option<Fingerprint>,
+    ) -> Result<(), String> {
         let known = self.known(node);
+        if known.key != key {
+            *known = Known { key, ..Known::default() }; // An impostor's values must not count against the member.
+        }
         let Standing { boot, promised, last, newest } = standing;
         known.newest = newest;
-        known.key = None; // Each connection has to prove the key again.
         known.refused = boot < known.boot || promised < known.promised || last < known.held;
         if known.refused {
             return Err(format!(

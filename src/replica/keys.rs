@@ -37,6 +37,11 @@ impl Replica {
         self.config().members().iter().any(|member| self.unrecorded(member, true).is_some())
     }
 
+    /// On the leader: whether its own key is still to be recorded. Until then a joining node cannot verify it.
+    pub(super) fn lacks_own_key(&self) -> bool {
+        self.config().member(self.options.me).is_some_and(|me| self.unrecorded(me, false).is_some())
+    }
+
     /// The configuration with the keys that this node knows and that are not recorded yet.
     pub(super) fn with_keys(&self, config: Membership, names_learners: bool) -> Membership {
         let complete = |member: &Member| {
@@ -62,7 +67,12 @@ impl Replica {
             _ => return None,
         };
         let node = MemberId { id: member.id, incarnation };
-        let key = if node == self.member_id() { self.key } else { self.incarnations.key(node) };
+        let key = match node == self.member_id() {
+            true => self.key,
+            false => {
+                self.incarnations.key(node).filter(|_| !self.verifies_keys() || self.has_member_key(node))
+            }
+        };
         Some((incarnation, key?))
     }
 }

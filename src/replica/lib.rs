@@ -45,6 +45,7 @@ mod snapshots;
 mod tests;
 mod view;
 
+pub use claims::KeyReport;
 pub use counts::Counts;
 pub use hello::{HELLO_MAX, Hello, Signed};
 pub use incarnations::Standing;

@@ -17,6 +17,8 @@ use crate::report::{LogReport, SlotReport};
 
 /// The largest frame; a longer one does not come from a quorate peer.
 pub const FRAME_MAX: usize = 8 << 20;
+/// The most batches in a frame. Each takes at least a page in memory. A leader's window has 64.
+const BATCHES_MAX: usize = 256;
 
 /// The last entry of a node's log, as it claims it in elections, which compare `(history, last)`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -495,6 +497,9 @@ impl Msg {
 fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
     let mut batches = Vec::new();
     while !bytes.is_empty() {
+        if batches.len() == BATCHES_MAX {
+            return Err("a peer frame has too many batches");
+        }
         let head = BatchHead::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
         let Some((batch, rest)) = bytes.split_at_checked((head.length as usize).max(BATCH_HEAD)) else {
             return Err("a batch from a peer is truncated");

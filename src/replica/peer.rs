@@ -274,6 +274,7 @@ impl Replica {
             return;
         }
         self.peers.config_version = in_force;
+        self.update_claims();
         self.notice_removal();
         let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
         // The leader's last message to a removed node tells it that the removal is committed.

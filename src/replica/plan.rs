@@ -101,7 +101,7 @@ impl Replica {
             && let Ok(config) = self.next_config(self.config().plan.clone())
         {
             let _ = self.propose_config(now, wall_ms, &config);
-        } else if self.config().plan.steps.is_empty() && self.lacks_keys() {
+        } else if self.config().plan.steps.is_empty() && self.lacks_keys() || self.lacks_own_key() {
             let config = self.with_keys(self.config().clone(), true);
             let _ = self.propose_config(now, wall_ms, &config);
         }

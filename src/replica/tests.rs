@@ -33,6 +33,8 @@ struct Cluster {
     /// Batches, from index 1 on, that nodes with a full cache can read back; and how often they did.
     disk: Vec<quorate_journal::Batch>,
     fetches: usize,
+    /// The node that all others have as their trusted peer.
+    trusted: Option<NodeId>,
     /// If set, collects the effects of all nodes.
     trace: Option<Vec<(NodeId, Effect)>>,
 }
@@ -50,6 +52,7 @@ impl Cluster {
             marking: vec![],
             disk: vec![],
             fetches: 0,
+            trusted: None,
             trace: None,
         };
         world.found(count, &Membership::of_voters(count));
@@ -78,6 +81,10 @@ impl Cluster {
         let marks = Marks { config, incarnation, ..Marks::default() };
         let found = Found { marks, heads: vec![], configs: vec![], debris: vec![], stateless: false };
         let mut node = Replica::new(options, found, self.now);
+        if self.trusted.is_none() {
+            let members = Membership::of_voters(count); // The cluster records no keys yet.
+            node.on_key_report(self.now, KeyReport::Trusted { address: String::new(), key: None, members });
+        }
         for peer in (1..=count).map(NodeId).filter(|&peer| peer != me) {
             node.on_link_up(self.now, peer);
         }
@@ -131,6 +138,7 @@ impl Cluster {
                     }
                     Effect::ReadReady { id, index } => self.reads.push((me, id, Some(index))),
                     Effect::ReadFailed { id } => self.reads.push((me, id, None)),
+                    Effect::LookUpKeys { members } if !self.cut.contains(&me) => self.look_up(me, members),
                     Effect::Halt(why) => panic!("{why}"),
                     _ => {}
                 }
@@ -196,6 +204,14 @@ const FIRST: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
 
 /// A node whose disk holds eight batches of epoch 1, with damage; also returns these batches intact.
 fn damaged(heads_lost: &[u64], bodies_lost: &[u64]) -> (Replica, Vec<quorate_journal::Batch>) {
+    damaged_in(Membership::of_voters(3), heads_lost, bodies_lost)
+}
+
+fn damaged_in(
+    config: Membership,
+    heads_lost: &[u64],
+    bodies_lost: &[u64],
+) -> (Replica, Vec<quorate_journal::Batch>) {
     let cluster = ClusterId(7);
     let mut prev = Marks::default().base.chain;
     let mut batches = Vec::new();
@@ -206,7 +222,6 @@ fn damaged(heads_lost: &[u64], bodies_lost: &[u64]) -> (Replica, Vec<quorate_jou
         prev = batch.chain();
         batches.push(batch);
     }
-    let config = Membership::of_voters(3);
     let incarnation = Incarnation(2);
     let marks = Marks { promised: Epoch(1), config, incarnation, ..Marks::default() };
     let heads = batches.iter().map(|batch| {

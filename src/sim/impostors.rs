@@ -8,10 +8,11 @@ use quorate_base::ports::Net;
 use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
 use quorate_pipeline::lane::{Rx, Tx, lane};
 use quorate_pipeline::peer::{Asked, DOUBT, Desk, DirKey, Proofs, Question, Secrets, take_answer};
-use quorate_replica::{Hello, Msg};
+use quorate_realms::machine::LIMITS_LEVEL;
+use quorate_replica::{Hello, Msg, Replica};
 
+use crate::machine::Machine;
 use crate::net::{NetNews, stranger};
-use crate::phases::Phase;
 use crate::world::World;
 
 /// The state of a connection that an impostor has opened.
@@ -75,29 +76,22 @@ impl World {
         if all.is_empty() { None } else { Some(*self.dice.pick(&all)) }
     }
 
-    /// Makes up a new voter, and returns it with the message that claims its membership. A node that cannot reach the other
-    /// members cannot refute that, so this happens only after the faults, while all voters follow one leader.
-    fn forge_membership(&mut self, to: NodeId) -> Option<(MemberId, Vec<u8>)> {
-        let me = MemberId { id: NodeId(9), incarnation: Incarnation(self.dice.next_u64()) };
-        let replica = |id: NodeId| self.machines[usize::from(id.0) - 1].replica();
-        let (config, leader) = (replica(to)?.config(), self.leader()?);
-        let is_settled = |voter: &Member| {
-            replica(voter.id).is_some_and(|node| {
-                node.leader() == Some(leader)
-                    && node.config() == config
-                    && node.log().config_at() <= node.commit()
-            })
+    /// Makes up a new voter, or takes the place of a learner that has no recorded key. Returns it with the message that claims its
+    /// membership. The target may be joining or partitioned. Only an old build, or a member without keys, prevents the attempt.
+    fn forge_membership(&mut self, to: NodeId, disk: MemberId) -> Option<(MemberId, Vec<u8>)> {
+        let target = self.machines[usize::from(to.0) - 1].replica()?;
+        let has_keys = |node: &Replica| node.log().config_of(node.commit()).1.has_keys();
+        let reports_keys = |machine: &Machine| match machine.replica() {
+            Some(node) => node.is_joining() || has_keys(node),
+            None => !machine.wanted,
         };
-        let is_voter = config.is_voter(replica(to)?.member_id());
-        if !matches!(self.phase, Phase::Healing | Phase::Rest)
-            || !self.agenda.is_empty()
-            || !config.has_keys()
-            || !config.plan.steps.is_empty()
-            || !is_voter
-            || !config.voters().all(is_settled)
-        {
-            return None;
-        }
+        let is_protected = match target.is_joining() {
+            true => target.verifies_keys() && self.machines.iter().all(reports_keys),
+            false => has_keys(target) && target.level >= LIMITS_LEVEL,
+        };
+        let is_open = |member: &&Member| member.incarnation == Incarnation::OPEN && member.id != disk.id;
+        let id = target.config().members().iter().find(is_open).map_or(NodeId(9), |member| member.id);
+        let me = is_protected.then(|| MemberId { id, incarnation: Incarnation(self.dice.next_u64()) })?;
         let config = Membership::new(vec![Member::new(me.id, me.incarnation, Role::Voter, "")]);
         let mut claim = Vec::new();
         Msg::Membership { epoch: Epoch(1 << 20), at: Index(1 << 40), config }.encode(&mut claim);
@@ -121,7 +115,7 @@ impl World {
         } else {
             let member =
                 self.keyed_member(with).filter(|member| *member != disk).map(|member| (member, Vec::new()));
-            let Some((member, claim)) = self.forge_membership(with).or(member) else { return false };
+            let Some((member, claim)) = self.forge_membership(with, disk).or(member) else { return false };
             let words = [&claim, words].concat();
             let hello = proofs.sign(Hello { from: member, ..hello });
             hello.encode(&mut next);

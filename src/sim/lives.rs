@@ -1,12 +1,34 @@
 //! Starts and kills the simulated processes.
 
-use quorate_base::{Nanos, NodeId};
+use quorate_base::{Member, MemberId, Nanos, NodeId};
 use quorate_journal::OpenError;
 
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
 impl World {
+    /// Sets `trusted-peers` as an operator would: on a member that knows none of the other current members, and on one that has
+    /// lost a batch while nobody leads.
+    pub(super) fn help_isolated_members(&mut self) {
+        let newest = self.replicas().map(|(_, _, node)| node).max_by_key(|node| node.commit());
+        let Some(current) = newest.map(|node| node.config().clone()) else { return };
+        let has_leader = self.leader().is_some();
+        for machine in &mut self.machines {
+            let Some(process) = &mut machine.process else { continue };
+            let node = process.core.order.replica();
+            let others = || current.members().iter().filter(|member| member.id != node.me());
+            let is_known = |member: &Member| {
+                node.config().names(MemberId { id: member.id, incarnation: member.incarnation })
+            };
+            if !has_leader && node.log().first_unknown().is_some() {
+                process.core.peers.trust(machine.peer_addresses.clone());
+            } else if !node.is_joining() && !others().any(is_known) {
+                let addresses = others().map(|member| member.address.clone()).collect();
+                process.core.peers.trust(addresses);
+            }
+        }
+    }
+
     pub fn start_after(&mut self, node: NodeId, after: Nanos) {
         let life = self.machine(node).life;
         self.schedule(after, Event::Start { node, life });
@@ -16,8 +38,10 @@ impl World {
         let (now, swarm, seed) = (self.now, self.swarm.clone(), self.dice.next_u64());
         let guests = self.guests.is_some() || self.callers.is_some();
         let newest = self.build_for(node);
+        let addresses =
+            self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
         let machine = self.machine(node);
-        machine.newest = newest;
+        (machine.newest, machine.peer_addresses) = (newest, addresses);
         machine.life += 1;
         let lies = machine.disk.misdeeds.misdirected;
         let opened = machine.open(now, &swarm, seed, guests);

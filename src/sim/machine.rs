@@ -128,6 +128,8 @@ pub struct Machine {
     pub wanted: bool,
     /// The newest feature level that the build installed here knows; 0 before the first start.
     pub newest: u16,
+    /// The setting `members`: the peer addresses of all machines.
+    pub peer_addresses: Vec<String>,
 }
 
 /// The ports of one machine for one call.
@@ -229,6 +231,7 @@ impl Machine {
             sight: Sight::default(),
             wanted: true,
             newest: 0,
+            peer_addresses: Vec::new(),
         }
     }
 
@@ -262,6 +265,7 @@ impl Machine {
             counter
         });
         core.peers.listen_at(address(self.id).port());
+        core.peers.trust_while_joining(self.peer_addresses.clone());
         let front = if guests { edges.pop() } else { None };
         let front = front.map(|lanes| front_door(Origin::new(self.id, swarm.lanes, life), lanes, swarm));
         let under_way = (0..swarm.lanes).map(|lane| UnderWay::new(self.id, lane, life)).collect();
@@ -382,7 +386,12 @@ fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
         wall_ms: || 0,
         read: |_| Err(String::new()),
     };
-    let config = || consul::Config { seed: origin.0, world: Some(world), ..consul::Config::default() };
+    let config = || consul::Config {
+        seed: origin.0,
+        world: Some(world),
+        loopback_checks: true,
+        ..consul::Config::default()
+    };
     let consul = swarm.has_consuls.then(|| consul::Consul::new(0, Arc::new(config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };

@@ -28,6 +28,9 @@ pub enum Phase {
 impl World {
     pub(super) fn advance(&mut self) {
         let spent = Nanos(self.now.0 - self.since.0);
+        if self.phase != Phase::Storm && self.tally.events.is_multiple_of(64) {
+            self.help_isolated_members();
+        }
         match self.phase {
             Phase::Storm => {
                 let enough = self.tally.faults >= self.swarm.faults

@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, sum};
 use quorate_journal::parcel::{Marks, StoreIn};
 use quorate_journal::{Batch, Builder, SlotState, flag};
-use quorate_replica::{Effect, Found, Msg, Options, Replica, Timing};
+use quorate_replica::{Effect, Found, KeyReport, Msg, Options, Replica, Timing};
 
 /// How often each action may occur along one path.
 #[derive(Clone, Copy, Debug)]
@@ -116,6 +116,16 @@ fn options(me: usize) -> Options {
     }
 }
 
+/// Starts a replica in a cluster that records no keys.
+fn start(options: Options, found: Found, now: Nanos) -> Replica {
+    let mut replica = Replica::new(options, found, now);
+    replica.on_key_report(
+        Nanos(0),
+        KeyReport::Trusted { address: String::new(), key: None, members: Membership::of_voters(1) },
+    );
+    replica
+}
+
 impl Small {
     fn new(bounds: Bounds) -> Small {
         let count = usize::from(bounds.nodes);
@@ -128,7 +138,7 @@ impl Small {
             let found =
                 Found { marks: marks(me), heads: vec![], configs: vec![], debris: vec![], stateless: false };
             Member {
-                replica: Replica::new(options(me), found, Nanos(1)),
+                replica: start(options(me), found, Nanos(1)),
                 now: Nanos(1),
                 appends: VecDeque::new(),
                 marking: VecDeque::new(),
@@ -293,7 +303,7 @@ impl Small {
                     heads: member.log.iter().map(|batch| (Some(*batch.head()), SlotState::Present)).collect(),
                     configs: member.log.iter().filter(|batch| batch.has(flag::CONFIG)).cloned().collect(),
                 };
-                member.replica = Replica::new(options(node), found, member.now);
+                member.replica = start(options(node), found, member.now);
                 // Batches below the cache come from the disk.
                 member.replica.on_fetched(member.now, 0, &member.log.clone());
                 for other in (0..count).filter(|&other| other != node) {
@@ -318,7 +328,7 @@ impl Small {
                     debris: vec![],
                     stateless: false,
                 };
-                member.replica = Replica::new(options(node), found, member.now);
+                member.replica = start(options(node), found, member.now);
                 for other in 0..node {
                     self.break_link(node, other)?;
                 }

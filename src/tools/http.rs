@@ -36,7 +36,7 @@ pub fn ask(door: &Door, method: &str, target: &str, patience: Duration) -> io::R
 }
 
 /// Returns the status code, the announced length, and the body, which is still to be read. If the node asks for its
-/// admin token, the request is repeated with it.
+/// admin token, the request is repeated with a proof of it.
 pub fn open(
     door: &Door,
     method: &str,
@@ -49,9 +49,11 @@ pub fn open(
         (&mut stream).take(length.unwrap_or(0).min(BODY_MAX)).read_to_end(&mut refusal)?;
         let challenge: Value = serde_json::from_slice(&refusal).unwrap_or_default();
         if let Some(file) = challenge["token_file"].as_str()
+            && let Some(nonce) = challenge["nonce"].as_str().and_then(|nonce| nonce.parse().ok())
             && let Some(token) = token::read(file.as_ref(), door.at).or_else(token::from_environment)
         {
-            (code, length, stream) = send(door, method, target, Some(&token), patience)?;
+            let proof = token::prove(&token, door.at, nonce, &format!("{method} {target}"));
+            (code, length, stream) = send(door, method, target, Some(&proof), patience)?;
             refusal.clear();
         }
     }

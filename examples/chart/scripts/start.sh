@@ -116,5 +116,7 @@ fi
 rm -f $volume/ticket
 sync $volume
 settle &
+# The other pods confirm the keys of members that this node does not know.
+for peer in $(seq "$(replicas)"); do settings="$settings --trusted-peers $(host "$peer"):$PEER_PORT"; done
 # The server becomes process 1 and receives the kubelet's TERM. A leader then hands over before it stops.
 exec quorate serve $settings --data $volume/data

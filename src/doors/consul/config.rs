@@ -41,6 +41,8 @@ pub struct Config {
     pub hosts_are_one: bool,
     /// Checks may run programs.
     pub scripts: bool,
+    /// Without ACLs, callers on this host need no token to register checks of its loopback.
+    pub loopback_checks: bool,
     /// The networks that remotely registered checks may probe. Empty adds no restriction.
     pub nets: Arc<[Net]>,
     /// Probe results that the `Maintainer` has not processed yet.

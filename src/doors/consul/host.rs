@@ -76,10 +76,11 @@ impl Context<'_> {
 
     /// Describes the caller for the checks that it registers.
     pub fn registrant(&self, request: &Request) -> Registrant {
-        // The address only says which host the caller means by `localhost`. Without ACLs, all callers have all ACL permissions.
+        // The address only says which host the caller means by `localhost`. A proxy gives remote callers the same address.
         let is_here = request.via == Via::Direct && self.is_own(request.from());
+        let is_open = self.config.guard == Guard::Off && self.config.loopback_checks;
         Registrant {
-            is_local: is_here && (self.config.guard == Guard::Off || self.is_operator(request)),
+            is_local: is_here && (is_open || self.is_operator(request)),
             client: self.by.map(|by| hash64(&by.token)),
         }
     }

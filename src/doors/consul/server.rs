@@ -43,6 +43,9 @@ keys! {
         pub consul_hosts: Hosts,
         /// Allow script checks that an operator registers from the server's own host [default: false]
         pub consul_script_checks: bool,
+        /// Without ACLs, let clients on the server's own host register checks of its loopback and link-local addresses without the
+        /// admin token. This includes remote clients of a proxy on that host [default: false; true in `quorate dev`]
+        pub consul_loopback_checks: bool,
         /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8 [default: any but the server's
         /// own loopback and link-local addresses]
         pub consul_check_nets: Nets,
@@ -112,6 +115,7 @@ impl quorate_door::Server for Server {
             hosts_are_one: args.consul_hosts == Some(Hosts::One),
             nets: args.consul_check_nets.clone().map_or_else(Arc::default, |Nets(nets)| nets),
             scripts: args.consul_script_checks.unwrap_or(false),
+            loopback_checks: args.consul_loopback_checks.unwrap_or(false),
             guard: args.consul_acl.unwrap_or_default(),
             management: args.consul_acl_initial_management.clone(),
             reset: args.consul_acl_reset.unwrap_or(0),

@@ -212,7 +212,8 @@ impl Server {
                 n => input.extend_from_slice(&part[..n]),
             }
         };
-        client.has_token = request.as_ref().is_ok_and(|request| self.backend.token.accepts(&request.token));
+        client.has_token =
+            request.as_ref().is_ok_and(|request| self.backend.token.accepts(clock::now(), request));
         let keep = request.as_ref().is_ok_and(|request| request.keep);
         let reply = match request.and_then(|request| self.admit(&request, client)) {
             Ok((route, Some(right), what)) => {
@@ -264,7 +265,7 @@ impl Server {
                 self.audit.borrow_mut().refuse(clock::now(), (call.name, subject), client.from, line);
             }
             return Err(match needs_token {
-                true => self.backend.token.challenge(right),
+                true => self.backend.token.challenge(clock::now(), right),
                 false => Reply::error(403, rights::lacks(by, right, self.backend.tls.is_some())),
             });
         }

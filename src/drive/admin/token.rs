@@ -1,19 +1,22 @@
 //! The admin token. A client that presents it proves that it can read the node's data directory.
 //!
-//! A node draws a new token at each start, so a process that takes the port of a stopped node cannot collect a valid one. The
-//! token ends with the address of its admin port, and commands send it to no other address.
+//! Any local process can take the port of a stopped node. So a node draws a new token at each start, and commands never send a
+//! token. They send a *proof*: an HMAC over the node's nonce, the address that they have dialled, and the request. A node accepts
+//! each nonce once, and only with its own address, so an impostor can neither keep a proof nor relay it to another port.
 
+use std::cell::RefCell;
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use quorate_base::Right;
+use quorate_base::{Nanos, Right};
 use quorate_doors::secret::matches;
+use ring::hmac;
 use serde_json::json;
 
-use super::answer::Reply;
+use super::answer::{Reply, Request};
 use crate::serve::random_bytes;
 
 /// The name of the token's file in the data directory.
@@ -21,6 +24,8 @@ pub const FILE: &str = "admin-token";
 
 /// The environment variable with a second token, which stays valid across restarts and can be the same for all nodes.
 pub const VARIABLE: &str = "QUORATE_ADMIN_TOKEN";
+
+const NONCE_LASTS: Nanos = Nanos(30_000_000_000);
 
 pub fn from_environment() -> Option<String> {
     std::env::var(VARIABLE).ok().filter(|token| !token.is_empty())
@@ -41,10 +46,27 @@ pub fn draw() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
+/// Returns the proof for a request such as `GET /log` to the address `dialled`. A token of the form `SECRET@ADDRESS` is for the node
+/// that listens at that address, which differs from the dialled one behind a tunnel.
+pub fn prove(token: &str, dialled: SocketAddr, nonce: u128, request: &str) -> String {
+    let named = token.rsplit_once('@').and_then(|(secret, at)| Some((secret, at.parse().ok()?)));
+    let (secret, at) = named.unwrap_or((token, dialled));
+    let request = request.trim_end_matches('?');
+    format!("proof.{nonce}.{:032x}", mac(secret, &format!("proof {nonce} {at} {request}")))
+}
+
+fn mac(secret: &str, text: &str) -> u128 {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), text.as_bytes());
+    u128::from_le_bytes(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+}
+
 pub struct Token {
     pub secret: String,
     file: PathBuf,
     second: Option<String>,
+    admin: Option<SocketAddr>,
+    /// The creation times of the nonces that valid proofs have used, until they expire.
+    used: RefCell<Vec<Nanos>>,
 }
 
 impl Token {
@@ -58,21 +80,47 @@ impl Token {
                 file.display()
             );
         }
-        Token { secret, file, second: from_environment() }
+        Token { secret, file, second: from_environment(), admin, used: RefCell::default() }
     }
 
-    pub(super) fn accepts(&self, presented: &str) -> bool {
-        self.second.iter().chain([&self.secret]).any(|secret| matches(secret, presented))
+    /// Whether the request has a token, or a proof of one.
+    pub(super) fn accepts(&self, now: Nanos, request: &Request) -> bool {
+        self.secrets().any(|secret| matches(secret, &request.token)) || self.accepts_proof(now, request)
+    }
+
+    fn secrets(&self) -> impl Iterator<Item = &String> {
+        self.second.iter().chain([&self.secret])
+    }
+
+    fn accepts_proof(&self, now: Nanos, request: &Request) -> bool {
+        let Request { method, path, query, token, .. } = request;
+        let nonce = token.split('.').nth(1).and_then(|nonce| nonce.parse::<u128>().ok());
+        let (Some(nonce), Some(at)) = (nonce, self.admin) else { return false };
+        let (created, line) = (Nanos(nonce as u64), format!("{method} {path}?{query}"));
+        let is_fresh = |created: &Nanos| now.since(*created) < NONCE_LASTS;
+        let mut used = self.used.borrow_mut();
+        used.retain(is_fresh);
+        let is_valid =
+            self.secrets().any(|secret| matches(&prove(secret, at, self.nonce(created), &line), token))
+                && is_fresh(&created)
+                && !used.contains(&created);
+        used.extend(is_valid.then_some(created));
+        is_valid
+    }
+
+    /// The time and its signature. The node thus stores nothing for clients without a token.
+    fn nonce(&self, now: Nanos) -> u128 {
+        mac(&self.secret, &format!("nonce {}", now.0)) << 64 | u128::from(now.0)
     }
 
     /// The response to a client without the token. Commands read the file that it names, and repeat their request.
-    pub(super) fn challenge(&self, right: Right) -> Reply {
+    pub(super) fn challenge(&self, now: Nanos, right: Right) -> Reply {
         let file = self.file.display().to_string();
         let why = format!(
             "the right to {right} needs the token in {file}; run commands as a user who can read that file, open the dashboard \
              at /#token=TOKEN, or send the header `Authorization: Bearer TOKEN`"
         );
-        Reply::json(403, json!({ "error": why, "token_file": file }))
+        Reply::json(403, json!({ "error": why, "token_file": file, "nonce": self.nonce(now).to_string() }))
     }
 }
 
@@ -87,13 +135,37 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    fn request(target: &str, token: &str) -> Request {
+        let text = format!("GET {target} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
+        crate::admin::answer::parse(text.as_bytes(), 1024).ok().flatten().unwrap().0
+    }
+
     #[test]
     fn a_token_is_valid_for_one_address_and_one_start() {
         let dir = tempfile::tempdir().unwrap();
         let [own, other] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let [old, new] = [other, own].map(|at| Token::create(dir.path(), Some(at)));
-        assert!(new.accepts(&read(&new.file, own).unwrap()));
+        assert!(new.accepts(Nanos(1), &request("/log", &read(&new.file, own).unwrap())));
         assert_eq!(read(&new.file, other), None);
-        assert!(!new.accepts(&old.secret) && !new.accepts(""));
+        assert!([&old.secret, ""].iter().all(|token| !new.accepts(Nanos(1), &request("/log", token))));
+    }
+
+    #[test]
+    fn a_proof_is_valid_for_one_request_to_one_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let [earlier, node] = [(); 2]
+            .map(|()| Token { second: Some("lasting".into()), ..Token::create(dir.path(), Some(own)) });
+        let now = Nanos(5);
+        let proof = |token, dialled, nonce| request("/log?a", &prove(token, dialled, nonce, "GET /log?a"));
+        let valid = proof("lasting", own, node.nonce(now));
+        assert!(!node.accepts(now, &proof("wrong", own, node.nonce(now))));
+        assert!(!node.accepts(now, &proof("lasting", other, node.nonce(now))), "relayed from another port");
+        assert!(!node.accepts(now, &proof("lasting", own, earlier.nonce(now))), "collected before the start");
+        assert!(!node.accepts(now, &request("/snapshot?a", &valid.token)), "another request");
+        assert!(!node.accepts(now.plus(NONCE_LASTS), &valid), "expired");
+        assert!(node.accepts(now, &valid));
+        assert!(!node.accepts(now, &valid), "replayed");
+        assert!(node.accepts(now, &proof("lasting@127.0.0.1:7470", other, node.nonce(Nanos(4)))), "a tunnel");
     }
 }

@@ -43,12 +43,11 @@ impl Order {
         standing: quorate_replica::Standing,
         key: Option<Fingerprint>,
     ) {
-        if let Err(why) = self.replica.on_hello(from, standing)
+        if let Err(why) = self.replica.on_hello(from, standing, key)
             && let Some(more) = self.throttle.event(now, "hello", from.id)
         {
             tracing::error!(more, "ignoring a peer: {why}");
         }
-        key.into_iter().for_each(|key| self.replica.note_key(from, key));
     }
 
     pub(super) fn carry_out(&mut self, now: Nanos) {
@@ -104,6 +103,8 @@ impl Order {
                     self.snapshots.remove(index);
                     self.lanes.store.0.post(StoreIn::SnapshotDrop { index });
                 }
+                Effect::LookUpKeys { members } => self.lanes.peer.0.post(PeerIn::LookUpKeys(members)),
+                Effect::Disconnect(id) => self.lanes.peer.0.post(PeerIn::Disconnect(id)),
                 Effect::Tell(what) => tracing::warn!(node = %self.replica.me(), "{what}"),
                 Effect::Alarm(why) => tracing::error!(node = %self.replica.me(), "{why}"),
                 Effect::Halt(why) => self.halt(why),
@@ -233,7 +234,7 @@ impl Order {
             // The called node sees the caller's IP address: only the port has to be known.
             member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
         });
-        let (roll, keys) = (Roll(self.replica.config().clone()), self.replica.keys());
+        let (roll, keys) = (Roll::of(&self.replica), self.replica.keys());
         self.lanes.peer.0.post(PeerIn::Members { others, own, roll, keys });
         let is_member = self.replica.config().names(self.replica.member_id());
         if self.announced.update_membership(is_member) {

@@ -314,7 +314,12 @@ impl Order {
     fn take_peers(&mut self, now: Nanos) {
         while let Some(news) = self.lanes.peer.1.take() {
             match news {
-                PeerOut::Message { from, msg } => self.on_message(now, from, msg),
+                PeerOut::Message { from, key, msg } => {
+                    // Many other callers can make the replica forget the key from the hello.
+                    key.into_iter().for_each(|key| self.replica.note_key(from, key));
+                    self.on_message(now, from, msg);
+                }
+                PeerOut::Keys(report) => self.replica.on_key_report(now, report),
                 PeerOut::Up(id) => {
                     self.links_seen += 1;
                     self.replica.on_link_up(now, id);

@@ -22,6 +22,7 @@ pub struct Inlet {
     pub address: Option<IpAddr>,
     /// The identity in its certificate; `None`: the connection is not encrypted.
     pub by: Option<Arc<Identity>>,
+    pub since: Nanos,
     pub partial: Vec<u8>,
     /// Its hello, and the nonce with which it must prove that it has the secret.
     pub asked: Option<(Hello, Nonce)>,
@@ -83,9 +84,13 @@ impl Peers {
                 hello.from
             }
         };
+        let (is_guest, mut left) = (self.is_guest(from), input.len());
         while let Some(msg) = Msg::take(input)? {
+            if is_guest {
+                self.charge_guest(&msg, std::mem::replace(&mut left, input.len()) - input.len())?;
+            }
             self.trips.hear(from.id, &msg);
-            self.notify_order(PeerOut::Message { from, msg });
+            self.notify_order(PeerOut::Message { from, key: inlet.key, msg });
         }
         Ok(())
     }
@@ -99,8 +104,9 @@ impl Peers {
             );
         }
         let call = (hello.standing.boot, hello.call);
-        let known = self.latest_calls.iter().position(|(sender, _)| *sender == hello.from);
-        if known.is_some_and(|at| call < self.latest_calls[at].1) {
+        let known = self.latest_calls.iter().position(|(sender, ..)| *sender == hello.from);
+        // The call of an impostor, which had another key, must not count against the member.
+        if known.is_some_and(|at| call < self.latest_calls[at].1 && key == self.latest_calls[at].2) {
             return Err(
                 "it has a newer connection, or its data directory was restored from an old copy: if it stays unreachable, \
                  format a new directory and replace the member",
@@ -108,13 +114,13 @@ impl Peers {
         }
         // Forgets the caller that called longest ago, but none that is still connected.
         let gone =
-            |(sender, _): &(MemberId, _)| !self.inlets.values().any(|inlet| inlet.from == Some(*sender));
+            |(sender, ..): &(MemberId, _, _)| !self.inlets.values().any(|inlet| inlet.from == Some(*sender));
         let full = self.latest_calls.len() >= INCARNATIONS_MAX;
         let forgotten = known.or_else(|| full.then(|| self.latest_calls.iter().position(gone).unwrap_or(0)));
         if let Some(at) = forgotten {
             self.latest_calls.remove(at);
         }
-        self.latest_calls.push((hello.from, call));
+        self.latest_calls.push((hello.from, call, key));
         self.notify_order(PeerOut::Hello { from: hello.from, standing: hello.standing, key });
         // A node that connects can probably be reached, too: the network has recovered, or its process has started.
         if let Some(link) = self.links.get_mut(&hello.from.id)
@@ -133,7 +139,7 @@ impl Peers {
 
     /// The boot count that this member had in its newest call. A call with a lower count is rejected.
     pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
-        self.latest_calls.iter().find(|(sender, _)| *sender == member).map(|(_, (boot, _))| *boot)
+        self.latest_calls.iter().find(|(sender, ..)| *sender == member).map(|(_, (boot, _), _)| *boot)
     }
 
     /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer
@@ -156,6 +162,16 @@ impl Peers {
                 net.close(*conn);
             }
             !is_false
+        });
+    }
+
+    pub(super) fn disconnect(&mut self, id: NodeId, net: &mut impl Net) {
+        self.inlets.retain(|conn, inlet| {
+            let is_meant = inlet.from.is_some_and(|from| from.id == id);
+            if is_meant {
+                net.close(*conn);
+            }
+            !is_meant
         });
     }
 

@@ -19,7 +19,7 @@
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
-use quorate_base::{ClusterId, ConnId, Fingerprint, Nanos};
+use quorate_base::{ClusterId, ConnId, Fingerprint, Nanos, NodeId};
 use quorate_replica::{Hello, Signed};
 use ring::hmac;
 
@@ -31,6 +31,9 @@ pub type Nonce = [u8; 32];
 
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const ANSWER_MAGIC: &[u8; 8] = b"quorate!";
+/// The callee's nonce begins with this and its id, so its proof cannot be relayed as that of another node. In release 0.3.0, the
+/// whole nonce is random.
+const CALLEE_MAGIC: &[u8; 7] = b"callee:";
 /// `magic u64 | nonce 32 | proof 32`
 const CHALLENGE: usize = 72;
 /// `magic u64 | proof 32`, then `signature 64` if the hello had one.
@@ -67,6 +70,13 @@ impl Proofs {
         nonce.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
+    fn callee_nonce(&mut self, me: NodeId) -> Nonce {
+        let mut nonce = self.nonce();
+        nonce[..CALLEE_MAGIC.len()].copy_from_slice(CALLEE_MAGIC);
+        nonce[CALLEE_MAGIC.len()] = me.0;
+        nonce
+    }
+
     /// Adds the nonce and the signature to a hello.
     pub fn sign(&mut self, mut hello: Hello) -> Hello {
         hello.nonce = self.secrets.is_some().then(|| self.nonce());
@@ -92,6 +102,9 @@ impl Proofs {
         let Some(proven) = proven.filter(|_| magic == CHALLENGE_MAGIC) else {
             return Err("the dialled node does not have this cluster's secret");
         };
+        if theirs.strip_prefix(CALLEE_MAGIC).is_some_and(|rest| rest[0] != hello.to.0) {
+            return Err("the process at the dialled address has relayed the proof of another node");
+        }
         let parts: [&[u8]; 3] = [ours, theirs, &hello.named()];
         let mut answer = [ANSWER_MAGIC, &proven.answer(b"caller", &parts)[..]].concat();
         answer.extend(self.key.iter().flat_map(|key| key.sign("caller", &parts).signature));
@@ -198,7 +211,7 @@ impl Peers {
                     );
                 }
             };
-            let ours = self.proofs.nonce();
+            let ours = self.proofs.callee_nonce(self.me.id);
             let secrets = self.proofs.secrets.as_ref().expect("there is no challenge without");
             Proofs::challenge(secrets, self.cluster, &theirs, &ours, &mut inlet.reply);
             inlet.asked = Some((hello, ours));
@@ -212,7 +225,7 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, NodeId};
+    use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId};
     use quorate_replica::Standing;
 
     use super::*;

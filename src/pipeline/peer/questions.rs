@@ -176,9 +176,12 @@ impl Peers {
         };
         inlet.asker = Asker::Told;
         match question {
-            Question::Members => self.roll.encode(self.cluster, &mut inlet.reply),
+            Question::Members => {
+                let key = self.proofs.key.as_deref().map(DirKey::fingerprint);
+                self.roll.encode(self.cluster, key, &mut inlet.reply);
+            }
             Question::Page(page)
-                if by.is_none() && self.roll.0.has_keys() && !planted::is(Bug::ObeyRemovedMember) =>
+                if by.is_none() && self.is_for_members(&page) && !planted::is(Bug::ObeyRemovedMember) =>
             {
                 self.refuse_page(inlet.address, &page);
                 put_answer(REFUSAL, &mut inlet.reply);
@@ -186,6 +189,11 @@ impl Peers {
             Question::Page(page) => inlet.page = Some(Asked { by, from: inlet.address, page }),
         }
         Ok(false)
+    }
+
+    /// Whether the page needs a member's key. A joining node knows none, so it shows only its status.
+    fn is_for_members(&self, page: &str) -> bool {
+        self.roll.0.has_keys() || self.roll.is_joining() && page != "node"
     }
 
     /// Takes the proof from the input, and returns the member that has signed the question. `Ok(None)`: wait for more.

@@ -156,7 +156,7 @@ fn a_new_connection_replaces_earlier_ones() {
     }
     let mut heard = Vec::new();
     while let Some(news) = out.take() {
-        if let PeerOut::Message { from, msg: Msg::TakeOver { epoch } } = news {
+        if let PeerOut::Message { from, msg: Msg::TakeOver { epoch }, .. } = news {
             heard.push((from, epoch));
         }
     }
@@ -199,9 +199,9 @@ fn a_leaving_message_is_forwarded() {
     Msg::Leaving.encode(&mut leaves);
     peers.hear(&mut wires, conn(1), &leaves);
     let mut told = std::iter::from_fn(|| out.take());
-    assert!(
-        told.any(|news| matches!(news, PeerOut::Message { from, msg: Msg::Leaving } if from == member_id(2)))
-    );
+    assert!(told.any(
+        |news| matches!(news, PeerOut::Message { from, msg: Msg::Leaving, .. } if from == member_id(2))
+    ));
 }
 
 #[test]
@@ -258,6 +258,38 @@ fn the_member_list_is_sent_once_and_requires_the_secret() {
     peers.on_net(Nanos(1), &NetEvent::Accepted { conn: conn(1), at: Listener::PEERS, from, by }, &mut wires);
     peers.hear(&mut wires, conn(1), QUESTION);
     assert_eq!((&wires.closed[..], wires.sent.len()), (&[conn(1)][..], 0));
+}
+
+#[test]
+fn a_lookup_reports_the_keys_at_the_dialled_address() {
+    let ((mut caller, mut out, mut wires), (mut callee, _out, mut far)) = (stage(64), stage(64));
+    caller.believe_only(secrets("the secret of ours", false));
+    callee.believe_only(secrets("the secret of ours", false));
+    callee.sign_with(Some(dir_key(2)), [1; 32]);
+    callee.know_keys(3);
+    caller.trust_while_joining(vec!["10.0.0.1:1".into()]);
+    caller.look_up(Nanos(1), vec![(NodeId(2), "10.0.0.2:1".into())], &mut wires);
+    for (token, conn) in std::mem::take(&mut wires.dialled).into_iter().zip([1, 2].map(conn)) {
+        caller.on_net(Nanos(1), &NetEvent::Dialled { token, conn, by: None }, &mut wires);
+        callee.accept(&mut far, conn);
+        let sent = NetEvent::Sent { conn, buffer: Vec::new() };
+        while let Some((_, request)) = wires.sent.pop() {
+            callee.hear(&mut far, conn, &request);
+            far.sent.pop().unwrap().1.chunks(5).for_each(|part| caller.hear(&mut wires, conn, part));
+            caller.on_net(Nanos(1), &sent, &mut wires);
+            callee.on_net(Nanos(1), &sent, &mut far);
+        }
+    }
+    let Some(PeerOut::Keys(KeyReport::Member { key: Some(key), .. })) = out.take() else { panic!() };
+    let Some(PeerOut::Keys(KeyReport::Trusted { members, .. })) = out.take() else { panic!() };
+    assert_eq!((members.of_key(key).map(|member| member.id), wires.closed.len()), (Some(NodeId(2)), 2));
+
+    caller.know_keys(3);
+    caller.look_up(Nanos(1), Vec::new(), &mut wires);
+    assert!(
+        wires.dialled.is_empty(),
+        "after joining, an address in `members` may belong to a removed member"
+    );
 }
 
 #[test]
@@ -422,4 +454,54 @@ fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     peers.know_keys(3);
     peers.end_impostors(&mut wires);
     assert_eq!(Vec::from_iter(peers.inlets.keys().copied()), [conn(4)]);
+}
+
+/// Regression: a process without the secret, at the port of a stopped member, passed the caller's nonce on to a running one.
+#[test]
+fn the_proof_of_a_callee_is_not_valid_for_another_node() {
+    let (mut peers, _out, mut wires) = stage(64);
+    peers.believe_only(secrets("the secret of ours", false));
+    let mut caller = Proofs::default();
+    caller.secrets = Some(secrets("the secret of ours", false));
+    let (hello, mut bytes) = (caller.sign(Hello::take(&mut &hello(2, 1)[..]).unwrap().unwrap()), Vec::new());
+    hello.encode(&mut bytes);
+    peers.accept(&mut wires, conn(1));
+    peers.hear(&mut wires, conn(1), &bytes);
+    assert!(caller.answer(&hello, &wires.sent[0].1).is_ok());
+    assert!(caller.answer(&Hello { to: NodeId(3), ..hello }, &wires.sent[0].1).is_err());
+}
+
+#[test]
+fn the_call_of_an_impostor_does_not_lock_a_member_out() {
+    let (mut peers, _out, mut wires) = stage(64);
+    let (real, mut signed) = (Hello::take(&mut &hello(2, 1)[..]).unwrap().unwrap(), Vec::new());
+    Proofs::new(Some(dir_key(2)), [0; 32]).sign(real).encode(&mut signed);
+    for (slot, bytes) in [(1, hello(2, u64::MAX)), (2, signed)] {
+        peers.accept(&mut wires, conn(slot));
+        peers.hear(&mut wires, conn(slot), &bytes);
+    }
+    assert_eq!(wires.closed, [conn(1)]);
+}
+
+#[test]
+fn guests_have_limited_connections_and_memory() {
+    let mut large = Vec::new();
+    Msg::HaveLeaf { at: 0, bytes: vec![0; 7 << 20] }.encode(&mut large);
+    // Idle guests, incomplete frames, messages that wait, and messages that the order stage takes.
+    for (count, bytes, is_taken, open) in [
+        (40, &[][..], false, guests::INLETS_MAX),
+        (5, &large[..7 << 20], false, 3),
+        (5, &large[..], false, 3),
+        (5, &large[..], true, 5),
+    ] {
+        let (mut peers, mut out, mut wires) = stage(64);
+        peers.know(Roll(Membership::of_voters(2)), Vec::new());
+        for id in 2..=2 + count {
+            peers.accept(&mut wires, conn(id.into()));
+            peers.hear(&mut wires, conn(id.into()), &hello(id, 1));
+            peers.hear(&mut wires, conn(id.into()), bytes);
+            while is_taken && out.take().is_some() {}
+        }
+        assert_eq!((peers.inlets.len(), wires.closed.contains(&conn(2))), (1 + open, false));
+    }
 }

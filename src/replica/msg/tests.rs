@@ -118,3 +118,13 @@ fn a_flipped_bit_never_passes_for_a_message() {
         }
     }
 }
+
+#[test]
+fn the_batches_of_a_frame_are_limited() {
+    let batch = Builder::default().seal(ClusterId(1), Epoch(2), Index(3), Chain(4), 0, 5, Nanos(6));
+    for count in [BATCHES_MAX, BATCHES_MAX + 1] {
+        let mut bytes = Vec::new();
+        Msg::Append(Append { batches: vec![batch.clone(); count], ..Append::default() }).encode(&mut bytes);
+        assert_eq!(Msg::take(&mut &bytes[..]).is_ok(), count == BATCHES_MAX);
+    }
+}

@@ -133,12 +133,12 @@ fn non_members_do_not_displace_a_member() {
         last: Index(1_000),
         newest: 1,
     };
-    assert!(node.on_hello(member, standing(90)).is_ok());
+    assert!(node.on_hello(member, standing(90), None).is_ok());
     for stranger in 1..200 {
         let sender = MemberId { id: NodeId(9), incarnation: Incarnation(stranger) };
-        assert!(node.on_hello(sender, standing(1)).is_ok());
+        assert!(node.on_hello(sender, standing(1), None).is_ok());
     }
-    assert!(node.on_hello(member, standing(80)).is_err(), "an old copy of its disk was put back");
+    assert!(node.on_hello(member, standing(80), None).is_err(), "an old copy of its disk was put back");
 }
 
 /// Regression: a disk restored from an old copy voted again in an epoch that had a leader. For the second leader, this

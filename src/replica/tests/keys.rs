@@ -17,6 +17,21 @@ impl Cluster {
         }
     }
 
+    /// Passes the keys of these members, and the trusted peer's members, to node `to`.
+    pub(super) fn look_up(&mut self, to: NodeId, members: Vec<(NodeId, String)>) {
+        let now = self.now;
+        for (id, address) in members {
+            if !self.cut.contains(&id) {
+                let key = self.node(id).key;
+                self.node(to).on_key_report(now, KeyReport::Member { id, address, key });
+            }
+        }
+        if let Some(peer) = self.trusted.filter(|peer| !self.cut.contains(peer)) {
+            let (key, members) = (self.node(peer).key, self.node(peer).config().clone());
+            self.node(to).on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });
+        }
+    }
+
     fn recorded(&self, at: NodeId) -> Vec<(u8, Option<Fingerprint>)> {
         let members = self.nodes[usize::from(at.0) - 1].config().members();
         members.iter().map(|member| (member.id.0, member.key)).collect()

@@ -150,13 +150,13 @@ fn an_old_copy_of_a_disk_is_refused() {
     world.run(500);
     let (sender, epoch) = (world.member_id(other.0), world.node(leader).promised());
     let good = Standing { boot: BootCount(7), promised: epoch, last: Index(6), newest: 1 };
-    world.node(leader).on_hello(sender, good).unwrap();
+    world.node(leader).on_hello(sender, good, None).unwrap();
     for bad in [
         Standing { boot: BootCount(6), ..good },
         Standing { promised: Epoch(epoch.0 - 1), ..good },
         Standing { last: Index(4), ..good },
     ] {
-        let why = world.node(leader).on_hello(sender, bad).unwrap_err();
+        let why = world.node(leader).on_hello(sender, bad, None).unwrap_err();
         assert!(why.contains("restored from an old copy"), "{why}");
         let commit = world.node(leader).commit();
         let now = world.now;
@@ -170,12 +170,12 @@ fn an_old_copy_of_a_disk_is_refused() {
         assert_eq!(world.node(leader).commit(), commit, "it was refused and counts all the same");
         world.cut.clear();
         let last = world.node(other).last();
-        world.node(leader).on_hello(sender, Standing { last, ..good }).unwrap();
+        world.node(leader).on_hello(sender, Standing { last, ..good }, None).unwrap();
         world.run(200);
     }
     // A new disk of the same node has another incarnation, for which nothing is remembered.
     let fresh = Standing { boot: BootCount(8), promised: Epoch(0), last: Index(0), newest: 1 };
-    world.node(leader).on_hello(MemberId { incarnation: OTHER, ..sender }, fresh).unwrap();
+    world.node(leader).on_hello(MemberId { incarnation: OTHER, ..sender }, fresh, None).unwrap();
 }
 
 /// Founders that were formatted separately: no node leads before all have connected; then the log records their

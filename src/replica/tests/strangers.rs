@@ -181,6 +181,17 @@ impl Cluster {
             || node.out.iter().any(|effect| matches!(effect, Effect::Send { msg: Msg::Have { .. }, .. }))
     }
 
+    /// Whether the sender can raise the node's epoch with a forged configuration, within ten seconds.
+    fn obeys(&mut self, at: NodeId, from: MemberId) -> bool {
+        let config = Membership::new(vec![Member::new(from.id, from.incarnation, Role::Voter, "")]);
+        (0..100).any(|_| {
+            self.run(100);
+            self.tell(at, from, Msg::Membership { epoch: Epoch(99), at: Index(99), config: config.clone() });
+            self.tell(at, from, Msg::Append(Append { epoch: Epoch(99), ..Append::default() }));
+            self.node(at).promised() >= Epoch(99)
+        })
+    }
+
     /// Cuts off node 3, and adds node 4 as a voter.
     fn add_voter_without_third(&mut self) {
         self.cut = vec![NodeId(3)];
@@ -244,14 +255,100 @@ fn a_known_member_confirms_a_new_one_and_its_key() {
 }
 
 #[test]
-fn a_node_whose_known_members_are_all_gone_still_elects_and_follows_a_new_one() {
+fn a_node_whose_known_members_are_all_gone_needs_a_trusted_peer() {
     let mut world = with_keys();
     world.add_voter_without_third();
     world.change(|config| config.without(NodeId(2)));
     world.cut = vec![NodeId(1), NodeId(2)];
     world.relink();
     world.run(10_000);
+    assert!(world.try_propose(FOURTH.id).is_err());
+    assert!(world.logged.iter().any(|line| line.contains("`trusted-peers`")), "{:?}", world.logged);
+    world.trusted = Some(FOURTH.id);
+    world.run(10_000);
     let index = world.propose(FOURTH.id);
     world.run(500);
     assert_eq!(world.node(NodeId(3)).commit(), index);
+}
+
+#[test]
+fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
+    let mut world = with_keys();
+    world.cut = vec![NodeId(3)];
+    assert!(!world.obeys(NodeId(3), FOURTH));
+}
+
+/// Release 0.3.0 confirms nothing, so a rolling upgrade would otherwise stall.
+#[test]
+fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
+    for (newest, level, obeys) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
+        let mut world = with_keys();
+        let standing = Standing { newest, ..world.node(FIRST.id).standing() };
+        world.node(NodeId(3)).on_hello(FIRST, standing, None).unwrap();
+        world.node(NodeId(3)).level = level;
+        world.show_keys();
+        world.cut = vec![NodeId(3)];
+        assert_eq!(world.obeys(NodeId(3), FOURTH), obeys, "{newest} {level}");
+    }
+}
+
+#[test]
+fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
+    let mut world = with_keys();
+    let (old, joiner) = (world.node(FIRST.id).config().clone(), NodeId(5));
+    let removed = world.node(NodeId(3)).member_id();
+    world.change(|config| config.without(removed.id));
+    world.trusted = Some(FIRST.id);
+    // In the first case, the node has replayed the log up to a configuration that still has the removed member.
+    for config in [old, Membership::default()] {
+        *world.node(joiner) = world.formatted(joiner, Incarnation(5), config, 5);
+        world.show_keys();
+        for cut in [vec![joiner], vec![]] {
+            world.cut = cut;
+            assert!(!world.obeys(joiner, removed) && !world.obeys(joiner, FOURTH));
+        }
+    }
+    world.change(|config| config.with(Member::new(joiner, Incarnation::OPEN, Role::Learner, "")));
+    assert_eq!(world.node(joiner).commit(), world.node(FIRST.id).commit());
+    assert!(!world.node(joiner).is_joining());
+}
+
+#[test]
+fn only_the_node_at_its_address_can_act_as_a_new_member() {
+    for incarnation in [Incarnation::OPEN, FOURTH.incarnation] {
+        let mut world = with_keys();
+        world.nodes[..3].iter_mut().for_each(|node| node.note_key(FOURTH, super::keys::key(9)));
+        world.cut = vec![FOURTH.id];
+        world.change(|config| config.with(Member::new(FOURTH.id, incarnation, Role::Learner, "")));
+        for cut in [vec![FOURTH.id], vec![]] {
+            world.cut = cut;
+            assert!((1..=3).map(NodeId).all(|id| !world.obeys(id, FOURTH) && !world.serves_data(id, FOURTH)));
+        }
+        world.show_keys();
+        world.run(1_000);
+        assert_eq!(world.node(FIRST.id).config().member(FOURTH.id).unwrap().key, Some(super::keys::key(4)));
+    }
+}
+
+#[test]
+fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
+    let (mut node, batches) = damaged_in(with_keys().node(FIRST.id).config().clone(), &[], &[4]);
+    let repairs = |node: &mut Replica| {
+        node.on_message(Nanos(1), FOURTH, Msg::Have { batch: batches[3].clone() });
+        node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+    };
+    let (key, members) = (super::keys::key(4), Membership::default());
+    node.note_key(FOURTH, key);
+    assert!(!repairs(&mut node));
+    node.on_key_report(Nanos(1), KeyReport::Trusted { address: String::new(), key: Some(key), members });
+    assert!(repairs(&mut node));
+}
+
+#[test]
+fn the_boot_count_of_an_impostor_does_not_lock_a_member_out() {
+    let mut node = Cluster::new(3).nodes.remove(0);
+    let real = node.standing();
+    let forged = Standing { boot: quorate_base::BootCount(u64::MAX), ..real };
+    node.on_hello(FOURTH, forged, Some(super::keys::key(9))).unwrap();
+    assert_eq!(node.on_hello(FOURTH, real, Some(super::keys::key(4))), Ok(()));
 }

@@ -360,6 +360,7 @@ impl Settings {
         let (has_native, has_admin) = (more.doors.native.native.is_some(), more.admin.is_some());
         let mut usual = config::Args::default();
         usual.doors.zk.zk = Some(Listen::Off);
+        usual.doors.consul.consul_loopback_checks = Some(self.is_dev);
         let mut config = keys.or(more).or(usual).check(cores).map_err(|why| why.to_string())?;
         // Doors that were not requested do not listen: several Consul servers may run on one host.
         config.listen.retain(|(by, _)| has_native || *by != native::LISTENER);

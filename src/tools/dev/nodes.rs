@@ -240,7 +240,7 @@ impl Node {
         command.arg("--disk").arg(said.disk.unwrap_or(spec.disk).to_string());
         if program == OWN_IMAGE {
             // A development cluster. Another release may not know these flags.
-            command.arg("--admin-write");
+            command.args(["--admin-write", "--consul-loopback-checks=true"]);
             command.arg("--memory").arg(said.memory.unwrap_or(spec.memory).to_string());
         }
         command.envs([drive::tuning()]).env(token::VARIABLE, &*TOKEN);

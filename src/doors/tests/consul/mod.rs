@@ -34,6 +34,7 @@ pub fn config() -> quorate_doors::consul::Config {
     secrets.admin.set("admin");
     quorate_doors::consul::Config {
         secrets,
+        loopback_checks: true,
         world: Some(quorate_doors::consul::World {
             reload: || (),
             stop: || {},

@@ -58,6 +58,17 @@ fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
     }
 }
 
+/// Regression: a proxy on the server's host gave its remote clients access to all loopback ports.
+#[test]
+fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
+    for (loopback_checks, token, may) in [(false, "", false), (false, "admin", true), (true, "", true)] {
+        let mut world = guarded(Config { loopback_checks, ..config() });
+        let conn = connect(&mut world, 1);
+        assert_eq!(ask(&mut world, conn, token, REGISTER, ADMIN_PORT).0, 200);
+        assert_eq!(wait(&mut world, conn, 2)[0].reach.is_local, may, "{loopback_checks} {token}");
+    }
+}
+
 /// Regression: a remote client's check called the server's own address, and registered a second check as a local client.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
