@@ -86,7 +86,10 @@ fn parameters(method: &str, form: &Form, rng: &mut Rng, words: &Words) -> Vec<St
         format!("{name}={}", escaped(&values::text(template, rng, words)))
     };
     let mut all = Vec::new();
-    if !form.parameters.is_empty() {
+    // A request with only one long list has it in its body.
+    if !form.parameters.is_empty()
+        && (words.list_group.is_none() || method == "GET" || !form.body.starts_with('@'))
+    {
         all = words.list(rng, 2, |rng, words| draw(form.parameters, rng, words));
     }
     if rng.chance(0.3) {
@@ -99,11 +102,12 @@ fn parameters(method: &str, form: &Form, rng: &mut Rng, words: &Words) -> Vec<St
 }
 
 fn escaped(text: &str) -> String {
+    let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte.is_ascii_alphanumeric() || b"/-_.:=()".contains(&byte) {
             true => out.push(byte.into()),
-            false => out += &format!("%{byte:02X}"),
+            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
         }
     }
     out

@@ -2,12 +2,14 @@
 //! and all message layouts from `schema`.
 
 use std::collections::BTreeSet;
+use std::io::Read;
 
+use flate2::Compression;
+use flate2::bufread::GzEncoder;
 use quorate_base::Rng;
 use quorate_doors::etcd::calls::{METHODS, Method};
 use quorate_doors::etcd::schema;
 use quorate_wire::client::{self, Heard};
-use quorate_wire::gzip::{Gzip, Press};
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_head};
 use quorate_wire::json::{self, Field, Kind, Message};
@@ -142,7 +144,6 @@ pub struct Grpc {
     pending: BTreeSet<u32>,
     /// The latest call, if it has not ended.
     latest: Option<u32>,
-    press: Press,
     /// The last message that was compressed, and the result.
     compressed: Option<(Vec<u8>, Vec<u8>)>,
     answers: Answers,
@@ -177,7 +178,9 @@ impl Grpc {
             self.compressed.take_if(|(plain, _)| *plain != message);
             let (_, compressed) = self.compressed.get_or_insert_with(|| {
                 let mut compressed = Vec::new();
-                Gzip::default().put(&mut self.press, &message, true, &mut compressed);
+                GzEncoder::new(&message[..], Compression::default())
+                    .read_to_end(&mut compressed)
+                    .expect("reading a slice cannot fail");
                 (message.clone(), compressed)
             });
             body = compressed;

@@ -15,6 +15,8 @@ use quorate_base::Rng;
 /// The first value of a counter. Numbers with as many digits are counters, and so are texts that end with such a number.
 pub const COUNTER: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
+/// Each list of a request belongs to one of this many groups.
+pub const LIST_GROUPS: u64 = 6;
 
 /// What calls can name: things that exist, and some that do not.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +31,10 @@ pub struct Words {
     pub is_hashing_fast: bool,
     /// The length of long lists. With 0, all lists are short.
     pub width: usize,
+    /// Exactly the lists of this group are long. Without it, half of all lists are.
+    pub list_group: Option<u64>,
+    /// A seed for the last element of long lists.
+    pub ending: Option<u64>,
     /// The number of levels of values that can be nested freely.
     pub depth: usize,
     /// Whether to compress requests or to ask for compressed responses, where the protocol can.
@@ -57,30 +63,39 @@ impl Words {
         // The fork keeps all later draws independent of the width.
         let mut rng = rng.fork();
         let (count, is_long) = (rng.between(0, most), rng.chance(0.5));
+        let is_long = self.list_group.map_or(is_long, |group| rng.clone().fork().below(LIST_GROUPS) == group);
         if !is_long || self.width == 0 {
             return (0..count).map(|_| draw(&mut rng, self)).collect();
         }
-        let mut other = (count > 1).then(|| rng.fork());
+        let other = (count > 1).then(|| rng.fork());
+        let (mut other, mut words) =
+            (self.ending.map(Rng::new).or(other), Words { width: 0, ..self.clone() });
         let element = |nth| {
             let mut rng = other.take_if(|_| nth + 1 == self.width).unwrap_or_else(|| rng.clone());
-            draw(&mut rng, &Words { width: 0, ..self.advanced(nth) })
+            let element = draw(&mut rng, &words);
+            words.advance(1);
+            element
         };
         (0..self.width).map(element).collect()
     }
 
     /// Returns these words with every counter increased.
     pub fn advanced(&self, steps: usize) -> Words {
+        let mut words = self.clone();
+        words.advance(steps);
+        words
+    }
+
+    fn advance(&mut self, steps: usize) {
         let advance = |number: u64| (COUNTER..10 * COUNTER).contains(&number).then(|| number + steps as u64);
-        let text = |text: &[u8]| {
-            let (front, digits) = text.split_last_chunk::<COUNTER_DIGITS>()?;
-            let next = advance(str::from_utf8(digits).ok()?.parse().ok()?)?;
-            Some([front, next.to_string().as_bytes()].concat())
-        };
-        Words {
-            texts: self.texts.iter().map(|old| text(old).unwrap_or_else(|| old.clone())).collect(),
-            numbers: self.numbers.iter().map(|&old| advance(old).unwrap_or(old)).collect(),
-            ..*self
+        let counter = |text: &[u8]| str::from_utf8(text.last_chunk::<COUNTER_DIGITS>()?).ok()?.parse().ok();
+        for text in &mut self.texts {
+            if let Some(next) = counter(text).and_then(advance) {
+                text.truncate(text.len() - COUNTER_DIGITS);
+                text.extend_from_slice(next.to_string().as_bytes());
+            }
         }
+        self.numbers.iter_mut().for_each(|number| *number = advance(*number).unwrap_or(*number));
     }
 }
 

@@ -59,7 +59,7 @@ fn fill(template: &Value, rng: &mut Rng, words: &Words) -> Value {
                         words
                             .list(rng, 2, |rng, words| (text("<name>", rng, words), fill(field, rng, words))),
                     );
-                } else if !name.ends_with('?') || rng.chance(0.4) {
+                } else if !name.ends_with('?') || rng.chance(words.list_group.map_or(0.4, |_| 0.6)) {
                     out.insert(name.trim_end_matches('?').into(), fill(field, rng, words));
                 }
             }

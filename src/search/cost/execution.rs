@@ -32,9 +32,16 @@ pub struct Meter {
     pub limit: Duration,
     /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
     pub is_repeatable: bool,
+    /// An execution ends at a step that takes longer. The bytes that the step sends and allocates extend this time.
+    pub step_time: Option<Duration>,
 }
 
 impl Meter {
+    fn is_overdue(self, cost: &Cost) -> bool {
+        let extension = Duration::from_nanos((cost.growth() + 8 * cost.sent) as u64 * NANOS_PER_BYTE_HELD);
+        self.step_time.is_some_and(|time| cost.total > time + extension)
+    }
+
     fn time(self, turn: &Turn) -> Duration {
         if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL) * 10 } else { turn.cpu }
     }
@@ -67,6 +74,8 @@ pub struct Cost {
     /// The bytes that the node had allocated before the step, and at most during it.
     pub allocated: usize,
     pub peak: usize,
+    /// The bytes that the step has allocated and not freed.
+    pub retained: usize,
     /// The bytes of state before the step, and the records that the step added.
     pub stored: u64,
     pub added: u64,
@@ -147,6 +156,11 @@ impl<'a> Execution<'a> {
         self.note_id(slot);
     }
 
+    /// The ids of existing objects.
+    pub fn ids(&self, protocol: Protocol) -> &[Vec<u8>] {
+        if protocol == Protocol::Consul { &self.ids } else { &[] }
+    }
+
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
@@ -175,6 +189,7 @@ impl<'a> Execution<'a> {
         if self.node.has_backlog() || self.node.stored() != (records, stored) {
             cost.wasted = Duration::ZERO;
         }
+        cost.retained = self.node.allocated().saturating_sub(cost.allocated);
         cost.added = self.node.stored().0.saturating_sub(records);
         cost.slowest = (self.slowest.cpu, self.slowest.to_string());
         // Counted work only guides a repeatable search. The parent judges the turns by their CPU time.
@@ -200,7 +215,7 @@ impl<'a> Execution<'a> {
 
     fn call(&mut self, step: &Step, call: &Call) {
         let Call { protocol, is_stranger, .. } = *call;
-        let words = call.words(if protocol == Protocol::Consul { &self.ids } else { &[] });
+        let words = call.words(self.ids(protocol));
         let known =
             self.clients.remove(&(protocol, is_stranger)).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = known.unwrap_or_else(|| self.connect(protocol, is_stranger));
@@ -234,7 +249,7 @@ impl<'a> Execution<'a> {
             queued += bytes.len();
             self.spent += match self.meter.is_repeatable {
                 true => {
-                    Duration::from_nanos((10 * bytes.len() + (text_bytes + 2000) * words.width.max(1)) as u64)
+                    Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * words.width.max(1)) as u64)
                 }
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
@@ -288,7 +303,7 @@ impl<'a> Execution<'a> {
         let output = self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
         if let Some(id) = output.windows(START.len() + 36).find_map(|text| text.strip_prefix(START)) {
             self.ids.truncate(1);
-            self.ids.push(id.into());
+            self.ids.resize(2, id.into());
         }
     }
 
@@ -325,6 +340,7 @@ impl<'a> Execution<'a> {
             *slowest = std::cmp::max_by_key(*slowest, turn, |turn| turn.cpu);
             *has_ended = *spent > budget(cost.peak) + grace
                 || turn.peak > MEMORY
+                || meter.is_overdue(cost)
                 || !meter.is_repeatable && time > meter.limit;
             !*has_ended
         });

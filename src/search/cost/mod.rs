@@ -7,6 +7,7 @@ mod finding;
 mod population;
 mod program;
 mod recording;
+mod scaling;
 mod search;
 mod sizes;
 mod weights;
@@ -45,6 +46,9 @@ pub struct Args {
     /// Plant this bug, and succeed only if it is found
     #[arg(long, value_parser = Planted::parse)]
     bug: Option<Planted>,
+    /// Report only findings whose call and rule match this pattern. It does not guide the search
+    #[arg(long)]
+    only: Option<regex::Regex>,
     /// Write a recording of each finding into this directory
     #[arg(long)]
     keep: Option<PathBuf>,

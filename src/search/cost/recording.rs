@@ -30,6 +30,7 @@ fn write_entry(mut out: impl Write, word: &str, number: u32, bytes: &[u8]) -> io
 
 pub fn write_setup(mut out: impl Write, setup: Setup) -> io::Result<()> {
     write_entry(&mut out, "guarded", setup.is_guarded.into(), &[])?;
+    write_entry(&mut out, "values", setup.value_bytes as u32, &[])?;
     setup.keys.map_or(Ok(()), |(protocol, count)| write_entry(out, "keys", count as u32, &[protocol as u8]))
 }
 
@@ -92,6 +93,7 @@ impl Recording {
             match word {
                 "guarded" => recording.setup.is_guarded = number == 1,
                 "keys" => recording.setup.keys = Some((protocol()?, number as usize)),
+                "values" => recording.setup.value_bytes = number as usize,
                 "stall" => recording.events.push(Event::Stall { slot: number }),
                 "connect" | "stranger" => recording.events.push(Event::Connect {
                     slot: number,

@@ -15,8 +15,9 @@ use super::child::{self, Report};
 use super::execution::{BUDGET, Cost, Execution, Meter};
 use super::finding::{Finding, Rule};
 use super::population::Population;
-use super::program::{Program, Start, Step};
+use super::program::{Keys, Program, Start, Step};
 use super::recording::{self, REPLAYS};
+use super::scaling::{Candidates, SURVEY_STEP_TIME};
 use super::sizes::Sizes;
 use super::weights::Weights;
 use super::{Args, Planted};
@@ -29,13 +30,27 @@ const VARIANTS: usize = 40;
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
 /// The executions that shrinking may take.
 const SHRINKS_MAX: usize = 14;
+/// The time of an execution without steps.
+const FORK_TIME: Duration = Duration::from_millis(3);
+/// The number of keys in a state with large values, and the size of each value.
+const LARGE_VALUES: (usize, usize) = (20, 128 << 10);
+
+type Strategy = fn(&mut Search<'_>, &mut Rng) -> Result<(), String>;
+
+/// The ways to find the next input, and their shares of the time.
+const STRATEGIES: [(Strategy, u32); 4] = [
+    (|search, rng| search.evolve(true, rng), 1),
+    (|search, rng| search.evolve(false, rng), 2),
+    (|search, rng| search.survey(rng), 10),
+    (|search, rng| search.scale(rng), 5),
+];
 
 /// The result of one execution.
-#[derive(Default)]
-struct Outcome {
+#[derive(Clone, Default)]
+pub struct Outcome {
     /// The steps that ran, including the probes, with the cost and the first bytes of each.
-    program: Program,
-    costs: Vec<Cost>,
+    pub program: Program,
+    pub costs: Vec<Cost>,
     samples: Vec<String>,
     /// What the last step has caused.
     finding: Option<Finding>,
@@ -49,22 +64,27 @@ impl Outcome {
 
 /// What an execution does besides running its program.
 #[derive(Clone, Copy)]
-enum Mode<'a> {
+pub enum Mode<'a> {
     /// Continues with random calls from this seed.
     Probe(u64),
+    /// Continues with the requests of a survey from this seed.
+    Survey(u64),
+    /// Gives each step only this much time.
+    Measure(Duration),
     Repeat,
     WithoutBug,
     Record(&'a File),
 }
 
 pub struct Search<'a> {
-    args: &'a Args,
+    pub args: &'a Args,
     protocol: Protocol,
     meter: Meter,
-    sizes: Sizes,
-    weights: Weights,
-    /// The time of executions with an empty program, and of the others. Each kind gets half.
-    spent: [Duration; 2],
+    pub sizes: Sizes,
+    pub weights: Weights,
+    pub candidates: Candidates,
+    /// The time of all executions, according to the meter.
+    pub spent: Duration,
     /// The initial states. Only child processes change them.
     nodes: BTreeMap<Setup, Node>,
     population: Population,
@@ -77,13 +97,13 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
-        let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some() };
+        let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_time: None };
         let (nodes, population, findings, children_time, executions) = Default::default();
         let sizes = Sizes::read(args.size_max);
-        let build = if cfg!(debug_assertions) { "dev" } else { "optimized" };
+        let checks = if cfg!(debug_assertions) { "with" } else { "without" };
         let (Args { seed, keys, .. }, limits) = (args, sizes.limits.len());
         println!(
-            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {build} build",
+            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {checks} debug assertions",
             meter.limit
         );
         let mut search = Search {
@@ -92,7 +112,8 @@ impl Search<'_> {
             meter,
             sizes,
             weights: Weights::new(protocol),
-            spent: Default::default(),
+            candidates: Candidates::default(),
+            spent: Duration::ZERO,
             nodes,
             population,
             findings,
@@ -100,8 +121,12 @@ impl Search<'_> {
             executions,
         };
         let mut rng = Rng::new(args.seed);
+        let mut spent = [Duration::ZERO; STRATEGIES.len()];
         while !search.is_done() {
-            search.evolve(&mut rng)?;
+            let next = spent.iter_mut().zip(STRATEGIES).min_by_key(|(spent, (_, share))| **spent / *share);
+            let ((spent, (strategy, _)), before) = (next.expect("there are strategies"), search.spent);
+            strategy(&mut search, &mut rng)?;
+            *spent += (search.spent - before).max(FORK_TIME);
         }
         search.report();
         Ok(search.findings.len())
@@ -111,13 +136,13 @@ impl Search<'_> {
         cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) + self.children_time
     }
 
-    fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         let is_late = self.cpu_time().as_secs() >= self.args.secs;
         let has_found_bug = self.args.bug.is_some() && !self.findings.is_empty();
         has_found_bug || self.args.executions.map_or(is_late, |most| self.executions >= most)
     }
 
-    fn evolve(&mut self, rng: &mut Rng) -> Result<(), String> {
+    fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<(), String> {
         let (mut parent, mut program) = self.population.select(rng);
         // Try this call in the state that another call builds.
         if rng.chance(0.3) {
@@ -127,30 +152,35 @@ impl Search<'_> {
         }
         program.mutate(&self.population.select(rng).1, &self.sizes, rng);
         // Short programs are fast, and show the cost of a call by itself.
-        let is_survey = self.spent[0] <= self.spent[1];
-        if is_survey {
+        if starts_empty {
             (parent, program) = Default::default();
         }
-        if is_survey || rng.chance(0.2) {
-            program.start = Start { is_guarded: rng.chance(0.5), is_large: rng.chance(0.5) };
+        if starts_empty || rng.chance(0.2) {
+            program.start = Start { is_guarded: rng.chance(0.5), keys: *rng.pick(&[Keys::None, Keys::Many]) };
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
-        let mut outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
-        self.executions += 1;
+        let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
         let spent = outcome.costs.iter().map(|cost| cost.spent).sum();
         self.population.charge(parent, spent);
-        self.spent[usize::from(!is_survey)] += spent;
         let harmless = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
         for (at, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..harmless]).enumerate() {
-            if is_survey && let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.nth), program.start.is_large, cost.spent);
+            if starts_empty && let Step::Call(call) = step {
+                self.weights.charge((call.protocol, call.nth), program.start.keys == Keys::Many, cost.spent);
             }
             let before = at.min(program.steps.len());
             let time = outcome.costs[..before].iter().map(|cost| cost.total).sum();
             self.population.offer(program.start, &program.steps[..before], time, step, cost);
         }
+        self.confirm(outcome)
+    }
+
+    /// Reports the outcome's finding if it is new and can be reproduced.
+    pub fn confirm(&mut self, mut outcome: Outcome) -> Result<(), String> {
         self.end_at_long_turn(&mut outcome);
-        let Some(signature) = outcome.signature().filter(|signature| !self.findings.contains(signature))
+        let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|only| only.is_match(signature));
+        let Some(signature) = outcome
+            .signature()
+            .filter(|signature| is_wanted(signature) && !self.findings.contains(signature))
         else {
             return Ok(());
         };
@@ -165,17 +195,28 @@ impl Search<'_> {
         Ok(())
     }
 
-    fn setup(&self, Start { is_guarded, is_large }: Start) -> Setup {
-        Setup { is_guarded, keys: is_large.then_some((self.protocol, self.args.keys)), ..Setup::default() }
+    fn setup(&self, Start { is_guarded, keys }: Start) -> Setup {
+        let (count, value_bytes) = match keys {
+            Keys::None => (None, 0),
+            Keys::Many => (Some(self.args.keys), 0),
+            Keys::Large => (Some(LARGE_VALUES.0), LARGE_VALUES.1.min(self.args.size_max)),
+        };
+        Setup { is_guarded, keys: count.map(|count| (self.protocol, count)), value_bytes, ..Setup::default() }
     }
 
-    fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
+    pub fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
         let setup = self.setup(program.start);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
         let in_child = |reporter: &child::Reporter| {
             self.args.bug.iter().filter(|_| !matches!(mode, Mode::WithoutBug)).for_each(Planted::enable);
             let file = if let Mode::Record(file) = mode { Some(file) } else { None };
-            let mut execution = Execution::new(&mut node, setup.is_guarded, self.meter, reporter, file);
+            let step_time = match mode {
+                Mode::Survey(_) => Some(SURVEY_STEP_TIME),
+                Mode::Measure(time) => Some(time),
+                _ => None,
+            };
+            let meter = Meter { step_time, ..self.meter };
+            let mut execution = Execution::new(&mut node, setup.is_guarded, meter, reporter, file);
             if self.protocol.writer() == Protocol::Consul {
                 execution.fill_catalog();
             }
@@ -184,8 +225,10 @@ impl Search<'_> {
                 .iter()
                 .map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
             let last = steps.fold(None, |_, last| Some(last));
-            if let Mode::Probe(seed) = mode {
-                self.probe(&mut execution, program.start, last, &mut Rng::new(seed));
+            match mode {
+                Mode::Probe(seed) => self.probe(&mut execution, program.start, last, &mut Rng::new(seed)),
+                Mode::Survey(seed) => self.send_survey(&mut execution, program.start, &mut Rng::new(seed)),
+                _ => {}
             }
             execution.broken.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
         };
@@ -206,6 +249,14 @@ impl Search<'_> {
                 Report::Found(finding) => outcome.finding = Some(finding),
             }
         }
+        // Noise causes confirmations, so they must not change the course of a repeatable search.
+        let is_confirmation = matches!(mode, Mode::Repeat | Mode::WithoutBug | Mode::Record(_));
+        self.executions += u64::from(!is_confirmation);
+        if !self.meter.is_repeatable {
+            self.spent += time;
+        } else if !is_confirmation {
+            self.spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.spent).sum::<Duration>();
+        }
         outcome
     }
 
@@ -217,14 +268,14 @@ impl Search<'_> {
         let mut next = last.as_ref().and_then(|(step, cost)| amplified(step, cost));
         // Long texts are slow to generate, so only the first probes have them. The others explore the state that these leave.
         let long_until =
-            execution.spent + BUDGET.mul_f64(rng.unit().powi(if start.is_large { 6 } else { 1 }));
+            execution.spent + BUDGET.mul_f64(rng.unit().powi(if start.keys == Keys::Many { 6 } else { 1 }));
         for nth in 0..PROBES.end {
             if execution.has_ended() || next.is_none() && nth >= PROBES.start && execution.spent > end {
                 break;
             }
             let model = last.as_ref().filter(|_| nth < VARIANTS);
             let step = next.or_else(|| model?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step = Step::random(self.weights.choose(start.is_large, rng), &self.sizes, rng);
+                let step = Step::random(self.weights.choose(start.keys == Keys::Many, rng), &self.sizes, rng);
                 if execution.spent > long_until { step.with_short_texts() } else { step }
             });
             next = amplified(&step, &execution.step(&step));

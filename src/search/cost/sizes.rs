@@ -55,6 +55,17 @@ impl Sizes {
         }
     }
 
+    /// Returns the largest of three draws.
+    pub fn draw_large(&self, rng: &mut Rng, most: usize) -> usize {
+        (0..3).fold(1, |size, _| size.max(self.draw(rng, most)))
+    }
+
+    /// The limits between two sizes, with and without room for a header, in ascending order.
+    pub fn between(&self, low: usize, high: usize) -> Vec<usize> {
+        let near = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
+        near.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// Multiplies a size or draws a new one.
     pub fn change(&self, size: &mut usize, rng: &mut Rng, most: usize) {
         *size = match *size > 3 && rng.chance(0.5) {

@@ -1,5 +1,6 @@
 //! Builds a large state through the doors.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::COUNTER;
 use quorate_doors::zk::wire::framed;
@@ -16,7 +17,10 @@ const PREFIXES: [(&str, usize); 3] = [("a", 45), ("b", 50), ("y", 5)];
 const KEYS_PER_REQUEST: usize = 100;
 
 /// Writes at least `count` keys, such as `a/1000000`, into the realm of `protocol`.
-pub fn write(node: &mut Node, protocol: Protocol, count: usize) {
+pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usize) {
+    let mut value = b"value".to_vec();
+    value.resize(value_bytes.max(value.len()), b'.');
+    let encoded = BASE64_STANDARD.encode(&value);
     let mut keys = Vec::new();
     for (prefix, share) in PREFIXES {
         keys.push(prefix.to_owned());
@@ -29,17 +33,15 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize) {
         _ => (Protocol::Etcd, grpc.connect()),
     };
     node.play_all([Event::Connect { slot, protocol, is_stranger: false }, Event::Bytes { slot, bytes }]);
-    for keys in keys.chunks(KEYS_PER_REQUEST) {
+    for keys in keys.chunks(if value_bytes == 0 { KEYS_PER_REQUEST } else { 1 }) {
         let mut bytes = Vec::new();
         match protocol {
-            Protocol::Zk => {
-                keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, b"value", out)))
-            }
+            Protocol::Zk => keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, &value, out))),
             Protocol::Consul => {
-                let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"dmFsdWU="}}}}"#);
+                let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{encoded}"}}}}"#);
                 bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
             }
-            _ => _ = grpc.call(&mut bytes, "/etcdserverpb.KV/Txn", &etcd_puts(keys)),
+            _ => _ = grpc.call(&mut bytes, "/etcdserverpb.KV/Txn", &etcd_puts(keys, &value)),
         }
         node.play_all([Event::Bytes { slot, bytes }]);
     }
@@ -63,12 +65,12 @@ pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
     out.put_i32(0);
 }
 
-fn etcd_puts(keys: &[String]) -> Vec<u8> {
+fn etcd_puts(keys: &[String], value: &[u8]) -> Vec<u8> {
     let mut txn = Vec::new();
     for key in keys {
         let (mut put, mut operation) = (Vec::new(), Vec::new());
         put_field(&mut put, 1, key.as_bytes());
-        put_field(&mut put, 2, b"value");
+        put_field(&mut put, 2, value);
         put_field(&mut operation, 2, &put);
         put_field(&mut txn, 2, &operation);
     }

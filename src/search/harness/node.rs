@@ -164,7 +164,7 @@ impl Node {
         node.run_until("reach the newest feature level", |node| node.core.order.level() == NEWEST);
         node.commit(RealmId::Kv, &fixture::commands(setup.is_guarded));
         if let Some((protocol, count)) = setup.keys {
-            crate::keys::write(&mut node, protocol, count);
+            crate::keys::write(&mut node, protocol, count, setup.value_bytes);
         }
         node.output.clear();
         node.generation += 1;

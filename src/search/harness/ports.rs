@@ -33,7 +33,13 @@ impl MemoryPorts {
     fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
         self.lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
         let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
-        heap::exclude(|| self.pages.extend(pages.map(|(at, page)| ((file, at), page.into()))));
+        // Most of a new log is zeros. Storing them would slow down every fork of the cost search.
+        for (at, page) in pages {
+            heap::exclude(|| match page == [0; PAGE] {
+                true => drop(self.pages.remove(&(file, at))),
+                false => drop(self.pages.insert((file, at), page.into())),
+            });
+        }
     }
 
     fn erase(&mut self, file: File, range: Range<u64>) {
