@@ -19,6 +19,9 @@ struct Template {
     text: &'static str,
 }
 
+/// The identities and templated policies of one token or role. Their rules are compiled in one turn.
+const IDENTITIES_MAX: usize = 1000;
+
 const SERVICE: &str = "builtin/service";
 const NODE: &str = "builtin/node";
 
@@ -144,6 +147,11 @@ pub fn identity_rules(object: &Map<String, Value>, what: &str, datacenter: &str)
         let variables = shapes::get(policy, "TemplateVariables").as_object().unwrap_or(&nothing);
         let places = shapes::texts(policy, "Datacenters")?.unwrap_or_default();
         is.push((shapes::text(policy, "TemplateName")?, shapes::text(variables, "Name")?, places));
+    }
+    if is.len() > IDENTITIES_MAX {
+        return Err(format!(
+            "A {what} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"
+        ));
     }
     let mut rules = Vec::new();
     for (template, name, places) in is {

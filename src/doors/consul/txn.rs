@@ -268,7 +268,9 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             return Progress::Continue;
         }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
-            for (key, entry) in state.entries(prefix, &std::mem::take(next)) {
+            // If all keys are hidden, the first one is enough to report that.
+            let most = if context.rights.may_read_below(prefix) { usize::MAX } else { 1 };
+            for (key, entry) in state.entries(prefix, &std::mem::take(next)).take(most) {
                 if visits == SCANS || body.len() >= full {
                     *next = key;
                     return Progress::Continue;

@@ -79,6 +79,14 @@ impl Rights<'_> {
         sees
     }
 
+    /// Returns false only if the caller can read no key with this prefix.
+    pub fn may_read_below(&self, prefix: &[u8]) -> bool {
+        let is_below = |rule: &Rule<'_>| rule.on == On::Key && rule.name.starts_with(prefix);
+        self.allow(On::Key, Access::ToRead, || {
+            word_on(self.rules().filter(|rule| !rule.is_exact), On::Key, prefix)
+        }) || self.rules().filter(is_below).any(|rule| rule.word.allows(Access::ToRead))
+    }
+
     pub fn has_hidden(&self) -> bool {
         self.hides.get()
     }

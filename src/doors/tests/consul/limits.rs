@@ -64,6 +64,53 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
 }
 
 #[test]
+fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let conn = connect(&mut world, 1);
+    let sets = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
+    assert_eq!(ask(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
+    let read = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
+    let body = json!(vec![&read; 128]).to_string();
+    world.bytes(
+        conn,
+        format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
+    run(&mut world);
+    let (head, _) = unchunked(&world.take_bytes(conn));
+    assert!(head.contains("Content-Length"), "the response took several turns: {head}");
+
+    for (name, rules, count) in [
+        ("below", r#"key "k/99" { policy = "read" }"#, 1),
+        ("above", "key_prefix \"k\" { policy = \"read\" }\nkey \"k/\" { policy = \"deny\" }", 128),
+        ("beside", r#"key_prefix "l" { policy = "read" }"#, 0),
+    ] {
+        let mut put = |path: &str, body: Value| {
+            serde_json::from_str::<Value>(
+                &ask(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1,
+            )
+            .unwrap()
+        };
+        put("acl/policy?token=root", json!({"Name": name, "Rules": rules}));
+        let token = put("acl/token?token=root", json!({"Policies": [{"Name": name}]}));
+        let response = put(&format!("txn?token={}", token["SecretID"].as_str().unwrap()), json!([read]));
+        assert_eq!(response["Results"].as_array().unwrap().len(), count, "{name}");
+        assert_eq!(response["ResultsFilteredByACLs"], count < 128, "{name}");
+    }
+}
+
+#[test]
+fn a_role_with_too_many_identities_is_rejected() {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let conn = connect(&mut world, 1);
+    let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
+    assert!(
+        ask(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000")
+    );
+}
+
+#[test]
 fn a_denied_write_does_not_enter_the_log() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
     let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
