@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_harness::Protocol;
-use quorate_harness::fixture::MEMORY;
+use quorate_harness::fixture::{CLIENT_BYTES, MEMORY};
 use serde::{Deserialize, Serialize};
 
 use super::execution::Cost;
@@ -45,6 +45,9 @@ impl Rule {
     /// The share of this rule's limit that a step has used. `limit` is the limit of one turn.
     pub fn load(self, cost: &Cost, limit: Duration) -> f64 {
         match self {
+            Rule::Memory if cost.requests == 1 => {
+                (cost.peak as f64 / MEMORY as f64).max(cost.growth() as f64 / CLIENT_BYTES as f64)
+            }
             Rule::Memory => cost.peak as f64 / MEMORY as f64,
             Rule::Turn => cost.longest.div_duration_f64(limit),
             Rule::WastedWrite => {

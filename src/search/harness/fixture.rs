@@ -20,7 +20,7 @@ pub const ME: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) }
 /// The node's memory budget: the smallest that `--memory` accepts.
 pub const MEMORY: usize = 128 << 20;
 /// The clients' part of the budget, as in `drive/budget.rs`.
-const CLIENT_BYTES: usize = MEMORY / 4;
+pub const CLIENT_BYTES: usize = MEMORY / 4;
 /// The lowest cost of bcrypt. A server's hashes take 64 times as long.
 pub const PASSWORD_COST: u32 = 4;
 
